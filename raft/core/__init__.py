@@ -1,2 +1,4 @@
-"""Raft as a state machine that never waits: messages and time go in, one `Ready` comes out. Begin
-with `raft.py`."""
+"""The Raft algorithm as a deterministic state machine that performs no I/O.
+
+Messages and the current time go in, and a `Ready` comes out. Start reading at `raft.py`.
+"""

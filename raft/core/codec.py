@@ -1,10 +1,13 @@
-"""Messages, members and snapshot metas as msgpack-able arrays, and back.
+"""Serialization of Raft messages, memberships and snapshot metadata as msgpack arrays.
 
-A message is `(FORMAT, kind, source, target, term, fields of the kind ...)`; entries travel flat, as
-`term, kind, data` triples after the index of the first, so that a batch costs little and each
-entry's `data` is shipped untouched. Decoding checks every type and range: whatever a peer or a disk
-sends, the result is a plausible value or `BadMessage`, and nothing is allocated by a length that
-was merely claimed.
+A message is encoded as `(FORMAT, kind, source, target, term, ...)`, followed by the fields of its
+kind. Entries are flattened into `term, kind, data` triples, and their indexes are implied by
+`prev`. This keeps batches cheap and leaves each entry's `data` untouched.
+
+The decoder checks the type and range of every field. For any input from a peer or a disk, it
+returns a valid value or raises `BadMessage`, and it never allocates memory based on an unverified
+length. The text of a `BadMessage` becomes a label value of the
+`shardkv_raft_messages_dropped_total` metric.
 """
 
 from collections.abc import Callable, Sequence
@@ -43,29 +46,30 @@ from raft.types import (
 
 FORMAT: Final = 1
 NUMBER_MAX: Final = 2**56
-"""Terms, indexes, ids and tokens stay below it: room for 2 million a second over 1,000 years, and
-sums of them stay within 64 bits."""
+"""Exclusive upper limit for terms, indexes, IDs and tokens. It allows 2 million increments per
+second for 1,000 years, and sums of such numbers still fit in 64 bits.
+"""
 CONTEXT_BYTES_MAX: Final = 64
 PLACES_MAX: Final = VOTERS_MAX + LEARNERS_MAX
 BEAT_NUMBERS: Final = 6
-"""Of a heartbeat, and of its answer, that brings no patient question or answer."""
+"""Number of fields in a heartbeat or heartbeat reply that carries no piggybacked read."""
 BEAT_FIELDS: Final = 2 + BEAT_NUMBERS
 HEARTBEAT, HEARTBEAT_REPLY = 5, 6
 
 _KINDS: Final[dict[int, EntryKind]] = {int(kind): kind for kind in EntryKind}
 
 
-# Values
+# Memberships and snapshot metadata
 
 
 def encode_membership(membership: Membership) -> bytes:
-    """The data of a MEMBERSHIP entry."""
+    """Return the data of a MEMBERSHIP entry."""
     packed: bytes = msgpack.packb((FORMAT, *_membership_fields(membership)))
     return packed
 
 
 def decode_membership(data: bytes) -> Membership:
-    """Raises: BadMessage."""
+    """Decode the data of a MEMBERSHIP entry, or raise `BadMessage`."""
     try:
         fields = msgpack.unpackb(data, max_array_len=PLACES_MAX)
     except (ValueError, msgpack.UnpackException) as error:
@@ -77,12 +81,12 @@ def decode_membership(data: bytes) -> Membership:
 
 
 def encode_snapshot_meta(meta: SnapshotMeta) -> tuple[Any, ...]:
-    """A msgpack-able array."""
+    """Return `meta` as an array that msgpack can serialize."""
     return (FORMAT, meta.last.index, meta.last.term, _membership_fields(meta.membership))
 
 
 def decode_snapshot_meta(fields: Any) -> SnapshotMeta:
-    """Raises: BadMessage."""
+    """Decode snapshot metadata, or raise `BadMessage`."""
     form, index, term, membership = _array(fields, 4, "snapshot meta")
     if form != FORMAT:
         raise BadMessage(f"snapshot meta of format {form!r:.20}")
@@ -144,7 +148,7 @@ def _ascending(replicas: list[ReplicaId] | tuple[ReplicaId, ...]) -> None:
 
 
 def encode_message(message: AnyMessage) -> tuple[Any, ...]:
-    """A msgpack-able array; the caller packs many into one frame."""
+    """Return `message` as an array. The caller packs many such arrays into one frame."""
     match message:
         case AppendEntries(source, target, term, prev, entries, commit):
             flat = list(chain.from_iterable([entry[1:] for entry in entries]))
@@ -171,7 +175,7 @@ def encode_message(message: AnyMessage) -> tuple[Any, ...]:
 
 
 def decode_message(fields: Any) -> AnyMessage:
-    """Raises: BadMessage."""
+    """Decode and validate a message, or raise `BadMessage`."""
     if not isinstance(fields, (list, tuple)) or len(fields) < 5:
         raise BadMessage("not a message")
     if len(fields) == BEAT_FIELDS and (beat := decode_beat(fields)) is not None:
@@ -183,7 +187,7 @@ def decode_message(fields: Any) -> AnyMessage:
     if decoder is None:
         raise BadMessage(f"message of unknown kind {kind!r:.20}")
     source, target, term = fields[2:5]
-    for number in (source, target, term):  # as `_number`, without a call for each of the three
+    for number in (source, target, term):  # `_number`, inlined for speed
         if type(number) is not int or not 0 <= number < NUMBER_MAX:
             raise BadMessage(f"replica id or term out of range: {number!r:.20}")
     if source == 0 or target == 0:
@@ -208,7 +212,7 @@ def _append_entries(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any])
     index, prev_term, commit, flat = _array(rest, 4, "append")
     if _are_numbers(index, prev_term, commit) and (index or not prev_term):
         prev, commit_index = EntryId(index, prev_term), commit
-    else:  # which of them is wrong, and why
+    else:  # slow path: report which field is invalid
         prev = _entry_id(index, prev_term)
         commit_index = Index(_number(commit, "commit"))
     if not isinstance(flat, (list, tuple)) or len(flat) % 3:
@@ -218,7 +222,7 @@ def _append_entries(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any])
     triples = iter(flat)
     for entry_term, kind, data in zip(triples, triples, triples, strict=True):
         at = Index(at + 1)
-        # Terms never fall along a log and never pass the sender's term.
+        # Terms never decrease within a log and never exceed the sender's term.
         if type(entry_term) is not int or not 0 < entry_term <= term or entry_term < before:
             raise BadMessage(f"entry {at} has a term out of order")
         if type(kind) is not int or kind not in _KINDS or type(data) is not bytes:
@@ -226,7 +230,7 @@ def _append_entries(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any])
         before = Term(entry_term)
         entry_kind = _KINDS[kind]
         if entry_kind is EntryKind.MEMBERSHIP:
-            decode_membership(data)  # refused here, so that no log ever holds a damaged one
+            decode_membership(data)  # validate now, so that no log stores a corrupt membership
         entries.append(Entry(at, before, entry_kind, data))
     if before > term or at >= NUMBER_MAX:
         raise BadMessage("entries reach past their leader")
@@ -242,7 +246,7 @@ def _append_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -
         and (index or not hint_term)
     ):
         return AppendReply(s, t, term, match_, rejected, EntryId(Index(index), hint_term))
-    return AppendReply(  # which of them is wrong, and why
+    return AppendReply(  # slow path: report which field is invalid
         s,
         t,
         term,
@@ -253,8 +257,10 @@ def _append_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -
 
 
 def decode_beat(fields: Sequence[Any]) -> Heartbeat | HeartbeatReply | None:
-    """A heartbeat, or the answer to one, of `BEAT_FIELDS` fields. An idle node is sent little else,
-    so all are looked at at once, without a call for each. None: it is not one, or not a good one.
+    """Decode a heartbeat or heartbeat reply that has `BEAT_FIELDS` fields.
+
+    This is a fast path with inlined checks, because an idle node receives little else. Return None
+    if the fields describe another kind of message or are invalid.
     """
     form, kind, source, target, term, one, other, flag = fields
     if not (
@@ -269,7 +275,7 @@ def decode_beat(fields: Sequence[Any]) -> Heartbeat | HeartbeatReply | None:
         and 0 <= other < NUMBER_MAX
     ):
         return None
-    # Made as the tuples that they are: by their own constructors it costs three times as much.
+    # `tuple.__new__` is three times as fast as the NamedTuple constructor.
     if kind == HEARTBEAT:
         return tuple.__new__(Heartbeat, (source, target, term, one, other, flag, b"", 0))
     if kind == HEARTBEAT_REPLY:
@@ -278,7 +284,7 @@ def decode_beat(fields: Sequence[Any]) -> Heartbeat | HeartbeatReply | None:
 
 
 def _heartbeat(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> Heartbeat:
-    """One that answers a patient question: `decode_beat` takes the others."""
+    """Decode a heartbeat that confirms a piggybacked read. `decode_beat` handles the others."""
     commit, token, asks, told, at = _array(rest, 5, "heartbeat")
     commit_index, number = Index(_number(commit, "commit")), _number(token, "token")
     told_at = Index(_number(at, "index"))
@@ -286,7 +292,7 @@ def _heartbeat(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> H
 
 
 def _heartbeat_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> HeartbeatReply:
-    """One that asks patiently: `decode_beat` takes the others."""
+    """Decode a reply that carries a piggybacked read. `decode_beat` handles the others."""
     token, last, asked, question = _array(rest, 4, "heartbeat reply")
     number, durable = _number(token, "token"), Index(_number(last, "last"))
     return HeartbeatReply(s, t, term, number, durable, _flag(asked), _context(question))
@@ -338,13 +344,13 @@ def _array(fields: Any, size: int, what: str) -> Sequence[Any]:
 
 
 def _number(value: Any, what: str) -> int:
-    if type(value) is not int or not 0 <= value < NUMBER_MAX:  # a bool is no number
+    if type(value) is not int or not 0 <= value < NUMBER_MAX:  # `type` also rejects bool
         raise BadMessage(f"{what} out of range: {value!r:.20}")
     return value
 
 
 def _are_numbers(one: Any, two: Any, three: Any) -> bool:
-    """Three of what `_number` takes, in one look."""
+    """Return whether `_number` would accept all three values."""
     return (
         type(one) is type(two) is type(three) is int
         and 0 <= one < NUMBER_MAX

@@ -1,8 +1,9 @@
-"""For how long a leader's own disk has kept an entry waiting (pure).
+"""Slow-disk detection for the leader.
 
-A leader may commit on a majority of *other* disks (dissertation, section 10.2.1), so an ill disk of
-its own does not show in what is committed; it shows in everything that needs this disk itself:
-applying, answering, snapshots. So a leader asks how long its oldest entry has waited for the disk.
+A leader can commit entries using a majority of *other* disks (dissertation, section 10.2.1), so the
+commit index does not reveal that its own disk is failing. But applying entries, responding to
+clients and taking snapshots all need the local disk. The leader therefore measures how long its
+oldest entry has been waiting to become durable.
 """
 
 from collections import deque
@@ -11,17 +12,18 @@ from typing import Final
 from raft.types import Index
 
 SAMPLES_MAX: Final = 64
-"""Samples kept of entries that wait; further ones are taken once some of these are durable."""
+"""Maximum number of samples. Sampling resumes when some of the sampled entries are durable."""
 HALF_LIFE_SECONDS: Final = 5.0
-"""In this time a long wait of the others comes to count for half."""
+"""Half-life with which the followers' longest observed wait decays."""
 
 
 class LeaderDiskWait:
-    """Samples of (last index, time), one each time the log was longer than at the last look.
+    """Measures how long the oldest non-durable entry has been waiting for a disk.
 
-    While an entry of a sample is not durable, it has waited at least since the sample was taken: so
-    `waited` is never more than the truth, and less by one look at most. A disk that moves, but
-    slowly, is found as well as one that stands still.
+    Each call of `waited` records a (last index, time) sample if the log has grown. An entry that is
+    still not durable has waited at least since its sample was taken. The result therefore never
+    overestimates the wait, and underestimates it by at most one sampling interval. This detects a
+    slow disk as well as a stalled one.
     """
 
     def __init__(self) -> None:
@@ -29,16 +31,16 @@ class LeaderDiskWait:
 
     @property
     def is_settled(self) -> bool:
-        """Whether nothing was waiting at the last look."""
+        """Whether every entry was durable at the last call of `waited`."""
         return not self._samples
 
     def waited(self, durable: Index, last: Index, now: float) -> float:
-        """Look, and return for how many seconds the oldest entry that is not durable has waited.
+        """Take a sample and return how many seconds the oldest non-durable entry has waited.
 
         Args:
-            durable: The own log up to here is on the disk.
-            last: The last entry of the own log.
-            now: Loop seconds.
+            durable: The index up to which the local log is durable.
+            last: The last index of the local log.
+            now: The event loop's time, in seconds.
         """
         samples = self._samples
         while samples and (samples[0][0] <= durable or samples[0][0] > last):
@@ -49,11 +51,14 @@ class LeaderDiskWait:
 
 
 class FollowerDiskWait:
-    """How long a majority of the others lately kept an entry waiting: what the own disk is measured
-    by. Where all are slow, whoever looks at one moment finds the others ahead now and then.
+    """The baseline for the leader's disk: how long a quorum of followers recently took to persist.
+
+    It is a decaying maximum. If all disks are equally slow, an instantaneous comparison would
+    sometimes find the followers ahead by chance.
 
     Args:
-        seconds_max: What waited longer waited for no disk: a follower was away.
+        seconds_max: The cap on a measured wait. A longer wait means that a follower was
+            unavailable, not that its disk was slow.
     """
 
     def __init__(self, seconds_max: float) -> None:
@@ -61,7 +66,7 @@ class FollowerDiskWait:
         self._longest = self._at = 0.0
 
     def waited(self, durable: Index, last: Index, now: float) -> float:
-        """Look; arguments as of `LeaderDiskWait.waited`, of a majority of the others."""
+        """Like `LeaderDiskWait.waited`, with `durable` as stored on a quorum of followers."""
         faded = self._longest * 0.5 ** ((now - self._at) / HALF_LIFE_SECONDS)
         waited = min(self._disk.waited(durable, last, now), self._seconds_max)
         self._longest, self._at = max(faded, waited), now

@@ -1,8 +1,10 @@
-"""Campaigns, votes, and when a vote is refused.
+"""Leader election: requesting, granting and counting votes.
 
-Sources: Raft (extended), sections 5.2 and 5.4.1; dissertation, sections 4.2.3 (disruptive servers)
-and 9.6 (PreVote). A pre-vote changes nothing at the voter and nothing durable at the candidate: it
-only learns whether a campaign could be won.
+A pre-vote only tests whether an election could be won. It changes no state on the voter and no
+persistent state on the candidate.
+
+Source: Raft (extended), sections 5.2 and 5.4.1; dissertation, sections 4.2.3 (disruptive servers)
+and 9.6 (PreVote).
 """
 
 from raft.core.messages import RequestVote, VoteReply
@@ -12,9 +14,9 @@ from raft.types import NO_REPLICA, ReplicaId, Role, Term
 
 
 class Candidacy:
-    """One campaign: lives and dies with the role (pre-)candidate.
+    """The state of one campaign. It exists only while the replica is a candidate or pre-candidate.
 
-    A voter's first answer counts and a repeated one changes nothing (octo-im#43).
+    Votes are recorded per voter, so a duplicate response is not counted twice (octo-im#43).
     """
 
     def __init__(self, *, pre: bool, transfer: bool = False) -> None:
@@ -23,15 +25,20 @@ class Candidacy:
 
     @property
     def waits(self) -> bool:
-        """Whether to ask again in this term, and not to begin another one: nobody has refused, so
-        the missing votes are still on their way, or their voters are down.
+        """Whether to retry in the current term instead of starting a new election.
 
-        A vote costs two syncs at the candidate and two at the voter. On slow disks a new term would
-        begin before the votes of the last one arrive, and none would ever be won."""
+        This is true while no voter has rejected the candidate, so the missing votes are either in
+        flight or belong to voters that are down. A vote costs two fsyncs on the candidate and two
+        on the voter. On slow disks, starting a new term at every timeout would discard the votes
+        before they arrive, and no election would ever be won.
+        """
         return not self.pre and all(self.votes.values())
 
     def ask_again(self, state: State) -> None:
-        """Ask who has not answered, in the same term: a voter repeats a vote that it gave."""
+        """Resend `RequestVote` in the same term to the voters that have not responded.
+
+        A voter that already granted its vote grants it again.
+        """
         for voter in state.electorate.everyone:
             if voter != state.id and voter not in self.votes:
                 last = state.log.last
@@ -39,10 +46,12 @@ class Candidacy:
                 state.messages.append(request)
 
     def count(self, state: State, reply: VoteReply) -> VoteResult:
-        """Record an answer and judge. Only voters of the membership in force count.
+        """Record a reply and return the result so far. Only current voters are counted.
 
-        A refused pre-vote may be left of an earlier round in this term, which was given up: the
-        voter heard its leader then. What it grants later counts. Votes have a term for each round.
+        A voter's first reply is final, except that a granted pre-vote overrides a rejected one. The
+        rejection may be left over from an earlier pre-vote round in the same term, when the voter
+        still had a live leader. Real votes have no such ambiguity, because each round has its own
+        term.
         """
         if reply.pre and reply.granted:
             self.votes[reply.source] = True
@@ -52,10 +61,10 @@ class Candidacy:
 
 
 def request_votes(state: State, *, pre: bool, transfer: bool) -> None:
-    """Ask every other voter, of both electorates during a joint change, in order of ids.
+    """Send `RequestVote` to all other voters in ID order, including outgoing voters.
 
-    The candidate's vote for itself goes to itself through `messages`: like everybody's vote it
-    counts only once it is durable. A pre-vote promises nothing, so its own needs no disk.
+    The candidate sends its own vote to itself through `messages`, so that it counts only once it is
+    durable, like every other vote. A pre-vote is not binding and needs no disk write.
     """
     term = Term(state.term + 1) if pre else state.term
     for voter in state.electorate.everyone:
@@ -67,10 +76,11 @@ def request_votes(state: State, *, pre: bool, transfer: bool) -> None:
 
 
 def has_live_leader(state: State, now: float) -> bool:
-    """Whether this replica knows of a leader that is alive (dissertation, section 4.2.3).
+    """Return whether this replica knows of a live leader (dissertation, section 4.2.3).
 
-    A leader itself counts: CheckQuorum makes it step down when it is not one any more. A
-    pre-candidate has given up on its leader, so it never refuses (openraft#1796).
+    A leader counts itself as live, because CheckQuorum makes it step down if it loses its quorum. A
+    pre-candidate has forgotten its leader, so it never rejects a vote on these grounds
+    (openraft#1796).
     """
     if not state.config.checks_quorum or state.leader == NO_REPLICA:
         return False
@@ -80,35 +90,39 @@ def has_live_leader(state: State, now: float) -> bool:
 
 
 def can_grant_vote(state: State, request: RequestVote) -> bool:
-    """Whether the rules allow this vote in `request.term`, which is not below ours.
+    """Return whether the vote may be granted. `request.term` must not be below the current term.
 
-    A vote is given whether or not this replica, or the candidate, is a voter in its own view:
-    that view may be old (etcd#12359).
+    The replica does not check whether it or the candidate is a voter, because its view of the
+    membership may be out of date (etcd#12359).
     """
     free = request.term > state.term or state.vote in (NO_REPLICA, request.source)
     if request.term == state.term and not request.pre and state.vote == NO_REPLICA:
-        # Whoever knows this term's leader has no vote left to give in it.
+        # A replica that knows this term's leader must not vote for another candidate in the term.
         free = state.leader in (NO_REPLICA, request.source)
     return free and request.last.is_up_to_date_with(state.log.last)
 
 
 def handle_vote_request(state: State, request: RequestVote, now: float) -> None:
-    """Answer a request whose term is settled: equal to ours, or above it for a pre-vote."""
+    """Respond to a request in the current term, or to a pre-vote for this or a later term."""
     granted = can_grant_vote(state, request)
     if request.pre:
-        # A grant echoes the term asked about; a refusal tells ours, which the asker adopts if
-        # it is higher, so that a term cannot stay unknown for ever (openraft#1796).
+        # A grant echoes the requested term. A rejection carries the voter's term, which the
+        # pre-candidate adopts if it is higher, so that it eventually learns the current term
+        # (openraft#1796).
         term = request.term if granted else state.term
         state.messages.append(VoteReply(state.id, request.source, term, granted, pre=True))
         return
     if granted:
         state.vote = request.source
-        # Only a vote that was given restarts the timer: a candidate that nobody may vote for
-        # must not keep the others from campaigning (safeguard A14).
+        # Reset the election timer only when granting a vote. Otherwise a candidate that cannot win
+        # could keep the other replicas from campaigning (safeguard A14).
         state.restart_election_timer(now)
     state.messages.append(VoteReply(state.id, request.source, state.term, granted))
 
 
 def reject_vote_request(state: State, request: RequestVote) -> None:
-    """Answer a request of a lower term, or a pre-vote while a leader is heard, with our term."""
+    """Send a rejection that carries the current term.
+
+    This is used for requests with a stale term and for pre-votes while the leader is live.
+    """
     state.messages.append(VoteReply(state.id, request.source, state.term, False, request.pre))

@@ -1,28 +1,28 @@
-"""How long the replicas of one node wait for a leader that fell silent.
+"""The election timeout that all replicas on a node share.
 
-Where a node dies that led many groups of the same nodes, those should not scatter over the others:
-together they cost little more than one group, apart each costs what one does. So all replicas of a
-node wait equally long: then one node asks for votes first in all of these groups, and mostly wins
-them.
+When a node that led many groups fails, the new leaders should end up on one node. Groups with the
+same members and the same leader share frames and fsyncs, so together they cost little more than one
+group. All replicas on a node therefore use the same timeout. One node then campaigns first in all
+of these groups, and usually wins them.
 
-Raft needs the waits of *different nodes* to differ, and so they do. Two that come near each other
-may split the votes of all groups at once. So the common wait is drawn anew now and then, and counts
-only for the first campaign: after a vote, or a campaign in vain, each group draws its own (Raft,
-section 5.2).
+Raft only needs timeouts to differ between *nodes*, and they still do. However, two nodes with
+similar timeouts could split the vote in all groups at once. The shared timeout is therefore redrawn
+periodically and applies only to the first campaign. After a vote or a failed campaign, each group
+draws its own timeout (Raft, section 5.2).
 """
 
 from random import Random
 from typing import Final
 
 SECONDS: Final = 10.0
-"""After so long the common wait is another one."""
+"""Interval at which the shared timeout is redrawn."""
 
 
 class SharedElectionTimeout:
-    """One for each node.
+    """A randomized election timeout. Each node has one instance.
 
     Args:
-        rng: The node's chance.
+        rng: The node's RNG.
     """
 
     __slots__ = ("_rng", "_share", "_until")
@@ -33,7 +33,7 @@ class SharedElectionTimeout:
         self._until = float("-inf")
 
     def share(self, now: float) -> float:
-        """Where in the span of election time-outs the wait ends, in [0, 1)."""
+        """Return the timeout's position between the minimum and the maximum, in [0, 1)."""
         if now >= self._until:
             self._share, self._until = self._rng.random(), now + SECONDS
         return self._share

@@ -1,48 +1,50 @@
-"""What the logs of a node keep of their entries in memory: one bound for all of them.
+"""The memory limit for cached log entries, shared by all logs on a node.
 
-A bound for each log would be none for a node: a hundred groups would keep a hundred times as much.
-So they share one. Who needs an entry again is a follower that lags or an applier that is behind,
-and both want what came last: when there is no room, the log that has not grown for longest forgets
-first, its oldest entries before its others. An entry that is not durable stays in any case, because
-nobody else has it.
+A per-log limit would let memory use grow with the number of groups. Cached entries are read by
+lagging followers and by a lagging state machine, and both need the most recent ones. When the cache
+is full, it therefore evicts from the log that was appended to least recently, oldest entries first.
+Entries that are not yet durable are never evicted, because they cannot be read back from disk.
 """
 
 from typing import Final, Protocol
 
 EVICTION_TARGET: Final = 3 / 4
-"""How much of the bound stays in use when room is made; else the next entry would need room again.
+"""Fraction of the limit that remains in use after an eviction. The headroom avoids evicting on
+every append.
 """
 
 
 class EvictableLog(Protocol):
-    """A log, as far as this is concerned."""
+    """The interface that the cache needs from a log."""
 
     def forget(self, bytes_: int) -> None:
-        """Drop the oldest durable entries from memory: so many bytes, or all that there are; and
-        say so by `shrunk`."""
+        """Evict the oldest durable entries until `bytes_` bytes are freed or none are left.
+
+        The log must report the freed bytes through `EntryCache.shrunk`.
+        """
         ...
 
     @property
     def cached_bytes(self) -> int:
-        """What it keeps."""
+        """The size of the log's cached entries."""
         ...
 
 
 class EntryCache:
-    """Shared by all logs of a node.
+    """Tracks the cached entries of all logs on a node and triggers eviction.
 
     Attributes:
-        used: Bytes of entries in memory, of all logs.
+        used: The total size of the cached entries, in bytes.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.used = 0
-        self._logs: dict[EvictableLog, None] = {}  # the one that has not grown for longest first
+        self._logs: dict[EvictableLog, None] = {}  # least recently appended to first
         self._latest: EvictableLog | None = None
 
     def grown(self, log: EvictableLog, bytes_: int) -> None:
-        """`log` keeps so many bytes more."""
+        """Record that `log` cached `bytes_` more bytes, and evict if necessary."""
         self.used += bytes_
         if log is not self._latest:
             self._logs.pop(log, None)
@@ -52,18 +54,20 @@ class EntryCache:
             self.make_room()
 
     def shrunk(self, bytes_: int) -> None:
-        """Some log keeps so many bytes less."""
+        """Record that a log freed `bytes_` bytes."""
         self.used -= bytes_
 
     def left(self, log: EvictableLog) -> None:
-        """`log` is let go: what it keeps counts no more."""
+        """Stop tracking `log` and its cached entries."""
         self.used -= log.cached_bytes
         self._logs.pop(log, None)
         if self._latest is log:
             self._latest = None
 
     def make_room(self) -> None:
-        """If there is too much, have logs forget; call it too when entries became durable."""
+        """Evict entries if the cache is over its limit. Also call this when entries become
+        durable.
+        """
         if self.used <= self.bytes_max:
             return
         kept = int(self.bytes_max * EVICTION_TARGET)

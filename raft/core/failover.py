@@ -1,18 +1,18 @@
-"""Early elections after the leader's process has died.
+"""Fast failover: early elections after the leader's process has died.
 
-A follower normally waits for an election timeout before it gives up on its leader. When the
-transport reports that the leader's process is down (`labrpc.transport.Transport.on_peer_down`), the
-follower forgets the leader at once, so it grants pre-votes, and it soon asks for pre-votes itself.
+A follower normally waits for an election timeout before it campaigns. When the transport reports
+that the leader's process is down (`labrpc.transport.Transport.on_peer_down`), the follower forgets
+the leader immediately, so it grants pre-votes, and it soon requests pre-votes itself.
 
 **Invariant: a report changes only when a pre-vote is held, never what is needed to win it.** The
 report changes no term, vote or log entry, and the next message from the leader cancels it. The
-leader and every voter that hears it still refuse pre-votes. So false reports at a minority of
-the voters cannot depose a leader or raise a term, however often they come. A connection that is
+leader and every voter in contact with it still reject pre-votes. So false reports at a minority of
+the voters cannot depose a leader or raise a term, however often they occur. A connection that is
 merely reset produces no report at all. `tests/raft/test_failover.py` checks both.
 
-False reports at a majority cause one unnecessary election, as a short partition would. That is
-safe because nothing depends on how long a voter stays loyal to its leader; leadership transfers and
-restarts already cut that time short. There are no leases. Reads, including those with bounded
+False reports at a majority cause one unnecessary election, as a short partition would. That is safe
+because nothing depends on how long a voter withholds its vote; leadership transfers and restarts
+already cut that time short. There are no leader leases. Reads, including those with bounded
 staleness, are confirmed by a quorum after they were requested; TTLs and locks expire only through
 log entries; and CheckQuorum counts only the replies that the leader receives.
 
@@ -29,14 +29,14 @@ from raft.core.messages import RequestVote
 from raft.types import EntryId, Membership, ReplicaId
 
 TURNS_PER_HEARTBEAT: Final = 5
-"""A turn lasts 20 ms by default, and longer where the heartbeat is set for a slow network."""
+"""A turn lasts 20 ms by default, and longer if the heartbeat interval is set for a slow network."""
 
 
 class Failover:
-    """One replica's schedule of early pre-votes, in loop seconds.
+    """One replica's schedule of early pre-votes. Times are event loop times, in seconds.
 
-    It ends when the replica hears a leader or enters a new term, and at the latest after the
-    shortest election timeout. The ordinary random timeouts then apply again.
+    The schedule ends when the replica receives a message from a leader or enters a new term, and at
+    the latest after the minimum election timeout. The ordinary random timeouts then apply again.
 
     Args:
         id: This replica. If it is not a voter, it comes last in the order.
@@ -66,10 +66,10 @@ class Failover:
         return now + (len(self._ahead) + 0.5) * self._turn
 
     def next_attempt(self, now: float) -> float:
-        """Return when to repeat the pre-vote that starts now.
+        """Return when to retry the pre-vote that starts now.
 
-        A voter whose report came late has refused it. The interval doubles, because the group may
-        also have lost its quorum.
+        A voter whose report arrived late will have rejected it. The interval doubles, because the
+        group may also have lost its quorum.
         """
         seconds = self._retry_seconds
         self._retry_seconds *= 2

@@ -1,8 +1,9 @@
-"""The log of one replica since its last snapshot: which term stands where, and what is durable.
+"""The in-memory view of a replica's Raft log since its last snapshot.
 
-The term of every index is known (as runs of equal terms); the entries themselves are held in memory
-up to a bound and read back from the log store beyond it. What lies in the snapshot is `Compacted`,
-an error and never a term 0, which would match another 0 (etcd-io/raft 76f1249).
+The log knows the term at every index, stored as runs of equal terms, and tracks which entries are
+durable. It caches entries up to a limit and reads older ones from the log store. Accessing an index
+covered by the snapshot raises `Compacted`. Returning term 0 instead would be unsafe, because it
+could match another 0 (etcd-io/raft 76f1249).
 """
 
 from bisect import bisect_right
@@ -17,39 +18,43 @@ from raft.errors import Compacted
 from raft.types import Entry, EntryId, EntryKind, Index, Membership, SnapshotMeta, Term
 
 ENTRY_OVERHEAD_BYTES: Final = 64
-"""Counted for each entry beside its data, so that empty ones are not free."""
+"""Added to the size of each entry's data, so that empty entries also count toward limits."""
 
 ReadEntries = Callable[[Index, Index, int], Sequence[Entry]]
-"""Entries `[lo, hi)` of the log store, at least the first, then as many as fit in the bytes."""
+"""Reads entries `[lo, hi)` from the log store, up to a byte limit but always at least one."""
 
 
 def entry_bytes(entry: Entry) -> int:
-    """What an entry counts for in every bound of bytes."""
+    """Return the size of an entry as counted toward byte limits."""
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
 
 @dataclass(slots=True)
 class _Save:
-    """A batch on its way to the disk, up to the entry `last`. What it holds up to `valid` is still
-    in the log: that falls when later entries are replaced meanwhile."""
+    """An in-flight write of entries up to `last`.
+
+    Its entries up to `valid` are still in the log. `valid` decreases if the log is truncated before
+    the write completes.
+    """
 
     last: EntryId
     valid: Index
 
 
 class Log:
-    """Entries `(start, last]`, and the memberships that stand among them.
+    """The entries in `(start, last]` and the memberships among them.
 
     Args:
-        start: What the entries before the log amount to: their last id and the members there.
-        read: Reads entries back that are no longer in memory; they are durable.
-        memory: What this log and others may keep in memory; its own, of a number of bytes.
+        start: The snapshot that precedes the log: its last entry ID and its membership.
+        read: Reads durable entries that are no longer cached.
+        memory: The shared entry cache, or the size in bytes of a private one.
 
     Attributes:
-        start: The snapshot that the log continues. Invariant R7: start <= applied <= commit.
-        last: The last entry's id; `start.last` when the log is empty.
-        durable: Entries up to here survive a crash. Invariant: durable <= last.index.
-        memberships: Where each was appended, from the one in force at `start` on; ascending.
+        start: The snapshot that precedes the log. Invariant R7: start <= applied <= commit.
+        last: The ID of the last entry, or `start.last` if the log is empty.
+        durable: Entries up to this index survive a crash. Invariant: durable <= last.index.
+        memberships: (index, membership) pairs in ascending order, beginning with the membership in
+            effect at `start`.
     """
 
     def __init__(self, start: SnapshotMeta, read: ReadEntries, memory: EntryCache | int) -> None:
@@ -64,9 +69,9 @@ class Log:
         self.start = start
         self.last = start.last
         self.reads = 0
-        """How often entries were asked for"""
+        """Number of calls of `slice`."""
         self.reads_back = 0
-        """... and had to be read from the disk."""
+        """Number of calls of `slice` that had to read from disk."""
         self._cache: list[Entry] = []
         self._cache_first = Index(start.last.index + 1)
         self._memory.shrunk(self._cache_bytes)
@@ -77,34 +82,34 @@ class Log:
         self._unsaved = Index(start.last.index + 1)
 
     def restore(self, entries: Iterable[Entry]) -> None:
-        """Take what the log store holds, at load: contiguous, and all of it durable."""
+        """Load contiguous, durable entries from the log store at startup."""
         for entry in entries:
             self.append((entry,))
             self.durable = entry.index
             self._unsaved = Index(entry.index + 1)
 
-    # Looking
+    # Queries
 
     @property
     def first(self) -> Index:
-        """Where the first entry stands, or will stand."""
+        """The index of the first entry, or of the next one if the log is empty."""
         return Index(self.start.last.index + 1)
 
     @property
     def membership(self) -> Membership:
-        """The last one in the log, committed or not (Raft (extended), section 6)."""
+        """The latest membership in the log, committed or not (Raft (extended), section 6)."""
         return self.memberships[-1][1]
 
     @property
     def membership_index(self) -> Index:
-        """Where the membership in force was appended."""
+        """The index of the latest membership."""
         return self.memberships[-1][0]
 
     def term(self, index: Index) -> Term:
-        """The term of the entry at `index`, which must not be past the end.
+        """Return the term of the entry at `index`, which must not be past the end of the log.
 
         Raises:
-            Compacted: the entry lies before `start`.
+            Compacted: The entry is before `start`.
         """
         last_index, last_term = self.last
         if index == last_index:
@@ -115,25 +120,28 @@ class Log:
         return self._run_terms[bisect_right(self._run_firsts, index) - 1]
 
     def id_at(self, index: Index) -> EntryId:
-        """See `term`."""
+        """Return the ID of the entry at `index`. Raises the same errors as `term`."""
         return EntryId(index, self.term(index))
 
     def holds(self, entry: EntryId) -> bool:
-        """Whether the log has this very entry, and so all before it (Log Matching).
+        """Return whether the log has an entry with this index and term.
+
+        If it does, all preceding entries match too (Log Matching).
 
         Raises:
-            Compacted: the entry lies before `start`.
+            Compacted: The entry is before `start`.
         """
         return entry.index <= self.last.index and self.term(entry.index) == entry.term
 
     def last_not_above(self, index: Index, term: Term) -> EntryId:
-        """The last entry at or before `index` whose term is at most `term`.
+        """Return the last entry at or before `index` whose term is at most `term`.
 
-        Conflict-term back-tracking (Raft (extended), end of section 5.3): every entry between it
-        and `index` is of a term that the other log cannot hold there, so all are skipped at once.
+        This implements fast backtracking by term (Raft (extended), end of section 5.3). If the
+        other log has `term` at `index`, it cannot have a higher term at an earlier index, so all
+        entries with a higher term can be skipped in one step.
 
         Raises:
-            Compacted: such an entry would lie before `start`.
+            Compacted: The entry would be before `start`.
         """
         hi: int = min(index, self.last.index)
         for k in range(bisect_right(self._run_firsts, hi) - 1, -1, -1):
@@ -143,10 +151,10 @@ class Log:
         raise Compacted(Index(hi), self.first)
 
     def slice(self, lo: Index, hi: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries `[lo, hi)`: at least the first, then as many as fit in `bytes_max`.
+        """Return entries `[lo, hi)`, up to `bytes_max` bytes but always at least one.
 
         Raises:
-            Compacted: `lo` lies at or before `start`.
+            Compacted: `lo` is at or before `start`.
         """
         if lo < self.first:
             raise Compacted(lo, self.first)
@@ -173,14 +181,14 @@ class Log:
         return tuple(self._cache[begin:end])
 
     def membership_at(self, index: Index) -> Membership:
-        """The membership in force once everything up to `index` was appended."""
+        """Return the membership in effect at `index`."""
         place = bisect_right(self.memberships, index, key=lambda item: item[0])
         return self.memberships[place - 1][1]
 
-    # Changing
+    # Updates
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries that follow `last` directly; a membership among them is in force at once."""
+        """Append entries directly after `last`. A membership entry takes effect immediately."""
         index, term = self.last
         size = 0
         for entry in entries:
@@ -201,7 +209,7 @@ class Log:
         self._memory.grown(self, size)
 
     def truncate(self, lo: Index) -> None:
-        """Drop the entries from `lo` on, and with them the memberships that they brought."""
+        """Delete the entries from `lo` onward, and revert any membership changes among them."""
         assert self.start.last.index < lo <= self.last.index
         before = self.id_at(Index(lo - 1))
         kept = max(0, lo - self._cache_first)
@@ -219,11 +227,12 @@ class Log:
         self.durable = min(self.durable, before.index)
         self._unsaved = min(self._unsaved, lo)
         for save in self._saves:
-            # Its entries from `lo` on will be replaced on disk too, however it ends.
+            # A later save overwrites the entries from `lo` onward, so this one must not count for
+            # them.
             save.valid = min(save.valid, before.index)
 
     def compact(self, index: Index) -> SnapshotMeta:
-        """Drop the entries up to `index`, which the applied state holds; return the new start."""
+        """Discard the entries up to `index`, which must be applied, and return the new start."""
         if index <= self.start.last.index:
             return self.start
         assert index <= self.durable, "cannot compact entries that are not durable"
@@ -238,10 +247,10 @@ class Log:
         return start
 
     def reset(self, start: SnapshotMeta) -> None:
-        """Begin anew behind an installed snapshot: whatever the log held is dropped whole.
+        """Discard the entire log and restart it after an installed snapshot.
 
-        Keeping a tail without knowing that the log held the snapshot's last entry would keep
-        entries that contradict it (hashicorp/raft#697). Not durable before `persisted` says so.
+        No suffix is kept, because a log that lacks the snapshot's last entry may conflict with the
+        snapshot (hashicorp/raft#697). The new start is not durable until `persisted` reports it.
         """
         durable = min(self.durable, Index(start.last.index - 1))
         self._begin_at(start)
@@ -256,7 +265,10 @@ class Log:
         return self._unsaved <= self.last.index
 
     def take_unsaved(self) -> tuple[Entry, ...]:
-        """Entries that no save has taken yet; they replace what is on disk from the first on."""
+        """Return the entries that are not part of a save yet, and record their save as in flight.
+
+        On disk, they replace everything from the first entry's index onward.
+        """
         if self._unsaved > self.last.index:
             return ()
         taken = tuple(self._cache[self._unsaved - self._cache_first :])
@@ -265,16 +277,16 @@ class Log:
         return taken
 
     def note_reset_saved(self) -> None:
-        """The save that restarts the log at `start` is on its way."""
+        """Record that the save which restarts the log at `start` is in flight."""
         self._saves.append(_Save(self.start.last, self.start.last.index))
 
     def persisted(self, index: Index, term: Term) -> None:
-        """The save that ended at (index, term) is durable, and so is each one before it.
+        """Record that the save ending at (index, term), and every earlier save, is durable.
 
-        It counts only for those of its entries that were not replaced since: a save may hold
-        (5, term 2), the next one replace it by (5, term 3), a third bring (5, term 2) back. The
-        first one's completion must not count for the third's entry, so saves are told apart by
-        their order, not by index and term alone (safeguard H09).
+        A save counts only for those of its entries that have not been replaced since. For example,
+        one save may write (5, term 2), the next replace it with (5, term 3), and a third restore
+        (5, term 2). Completing the first save must not mark the third one's entry as durable. Saves
+        are therefore identified by their order as well as by index and term (safeguard H09).
         """
         end = (index, term)
         if not any(save.last == end for save in self._saves):
@@ -287,15 +299,15 @@ class Log:
         assert self.durable <= self.last.index
         self._memory.make_room()
 
-    # Memory
+    # Entry cache
 
     @property
     def cached_bytes(self) -> int:
-        """What is kept in memory, in bytes of entries."""
+        """The size of the cached entries."""
         return self._cache_bytes
 
     def forget(self, bytes_: int) -> None:
-        """See `raft/core/entry_cache.py`."""
+        """Evict the oldest durable entries. See `raft/core/entry_cache.py`."""
         size = count = 0
         for entry in self._cache:
             if size >= bytes_ or entry.index > self.durable:
@@ -305,7 +317,9 @@ class Log:
         self._drop_cached(count)
 
     def let_go(self) -> None:
-        """Nobody appends to this log or reads it any more, as a rule: keep nothing in memory."""
+        """Leave the shared cache and evict all durable entries. Call this when the replica
+        stops.
+        """
         self._memory.left(self)
         self._memory = EntryCache(0)
         self._memory.grown(self, self._cache_bytes)

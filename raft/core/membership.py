@@ -1,12 +1,14 @@
-"""Changes of members, as pure steps from one `Membership` to the next.
+"""Membership changes by joint consensus, as pure functions from one `Membership` to the next.
 
-    settled --add--> learners catching up --all caught up, committed--> joint --committed--> settled
-       \\--remove--------------------------------------------------------^
+    stable --add--> learners catching up --all caught up, committed--> joint --committed--> stable
+      \\--remove--------------------------------------------------------^
 
-Each arrow is one entry of the log, in force from the moment it is appended and undone if the entry
-is truncated. Joint consensus, not one-by-one changes: the two electorates of a joint entry overlap
-with those before and after, however many members change. Source: Raft (extended), section 6;
-dissertation, sections 4.2.1 (catching up new servers), 4.2.2 (removing the leader) and 4.3.
+Each arrow is one log entry. It takes effect when it is appended and is reverted if it is truncated.
+Joint consensus is used instead of single-server changes: a joint quorum intersects every quorum of
+the previous and of the next membership, however many members change.
+
+Source: Raft (extended), section 6; dissertation, sections 4.2.1 (catching up new servers), 4.2.2
+(removing the leader) and 4.3.
 """
 
 from collections.abc import Sequence
@@ -19,18 +21,19 @@ VOTERS_MAX: Final = 9
 LEARNERS_MAX: Final = 9
 ADDRESS_CHARACTERS_MAX: Final = 255
 IDS_SKIPPED: Final = 1_000
-"""A group that is born from a survivor of another skips so many replica ids: they may have been
-given by changes of members which no survivor knows of."""
+"""Number of replica IDs that a group skips when it is recovered from a survivor. Membership changes
+that the survivor never saw may have assigned them.
+"""
 
 
 def members(membership: Membership) -> dict[ReplicaId, Member]:
-    """Everybody who gets the log, in order of ids."""
+    """Return all voters and learners, in ID order."""
     everyone = (*membership.outgoing, *membership.voters, *membership.learners)
     return {member.id: member for member in sorted(everyone)}
 
 
 def is_change_in_progress(membership: Membership) -> bool:
-    """Whether an operator's wish is still being carried out."""
+    """Return whether a membership change has steps left."""
     return bool(membership.outgoing or membership.promote or membership.leaving)
 
 
@@ -41,14 +44,15 @@ def begin(
     remove: Sequence[ReplicaId],
     promote: bool,
 ) -> Membership:
-    """The first entry of a change.
+    """Return the membership for the first entry of a change.
 
-    With `promote`, what is added becomes a voter once it has caught up (with nothing to add or
-    remove: every learner there is), and only then the voters in `remove` leave, in one joint
-    change. Removing a learner that is to be promoted cancels a change in its first phase.
+    With `promote`, added replicas start as learners and become voters once they have caught up. The
+    voters in `remove` leave at that point, in the same joint change. If nothing is added or
+    removed, `promote` applies to all existing learners. Removing a learner that awaits promotion
+    cancels a change that has not yet reached joint consensus.
 
     Raises:
-        MembershipRefused: one change is under way, or this one makes no sense; says why.
+        MembershipRefused: Another change is in progress, or this one is invalid.
     """
     if is_change_in_progress(membership):
         return _cancel(membership, add, remove)
@@ -81,7 +85,7 @@ def begin(
 
 
 def enter_joint(membership: Membership) -> Membership:
-    """Promote and remove what the change asks for; without voters to change, nothing is joint."""
+    """Apply the pending promotions and removals. The result is joint only if the voters change."""
     assert not membership.outgoing, "already in joint consensus (R11)"
     arriving = tuple(m for m in membership.learners if m.id in membership.promote)
     staying = tuple(m for m in membership.voters if m.id not in membership.leaving)
@@ -97,7 +101,7 @@ def enter_joint(membership: Membership) -> Membership:
 
 
 def leave_joint(membership: Membership) -> Membership:
-    """The new voters decide alone. Only once the joint entry is committed (camunda#60086)."""
+    """Leave joint consensus. The joint entry must be committed first (camunda#60086)."""
     assert membership.outgoing, "not in joint consensus"
     return membership._replace(outgoing=())
 

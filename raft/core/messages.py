@@ -1,7 +1,8 @@
-"""What replicas of one group say to each other: one frozen union.
+"""The messages that the replicas of a Raft group exchange.
 
-NamedTuples, because they are made at every hop. Every message names its sender, its receiver and
-the term its sender was in when the step that made it ended (invariant R17).
+Messages are NamedTuples, which are immutable and cheap to create at every hop. Each carries its
+sender, its receiver, and the sender's term at the end of the step that produced it (invariant R17).
+
 Source: Raft (extended), figure 2 and section 7; dissertation, sections 3.10, 6.4 and 9.6.
 """
 
@@ -11,11 +12,11 @@ from raft.types import Entry, EntryId, Index, ReplicaId, SnapshotMeta, Term
 
 
 class RequestVote(NamedTuple):
-    """A candidate asks for a vote; with `pre` set it only asks whether it would get one.
+    """A candidate's request for a vote, or for a pre-vote if `pre` is set.
 
-    A pre-vote carries the term that the candidate *would* enter and changes nothing at the
-    receiver. `transfer` marks a campaign that the leader itself ordered: it passes the rule that
-    refuses votes while a leader is heard.
+    A pre-vote carries the term that the candidate *would* enter, and changes nothing on the
+    receiver. `transfer` marks a campaign started by a leadership transfer, which voters consider
+    even if they have a live leader.
     """
 
     source: ReplicaId
@@ -35,10 +36,11 @@ class VoteReply(NamedTuple):
 
 
 class AppendEntries(NamedTuple):
-    """The leader's log from `prev` on, and how much of it is committed.
+    """The leader's entries after `prev`, and its commit index.
 
-    `entries` are contiguous from `prev.index + 1`; none means a probe. `commit` may lie past the
-    last entry sent: the receiver clamps it to what this message proves.
+    `entries` are contiguous from `prev.index + 1`. A message without entries is a probe. `commit`
+    may be past the last entry sent, so the receiver caps it at the last index that this message
+    verifies.
     """
 
     source: ReplicaId
@@ -50,23 +52,33 @@ class AppendEntries(NamedTuple):
 
 
 class AppendReply(NamedTuple):
-    """Accepted: the log matches the leader's up to `match`, durably. Refused: it does not match at
-    `rejected`, and `hint` is the follower's best guess of where it may (conflict-term
-    back-tracking: the last entry at or before `rejected` whose term is at most the leader's)."""
+    """A follower's response to `AppendEntries` or `InstallSnapshot`.
+
+    On success, the follower's log is durable and matches the leader's up to `match`. On rejection,
+    the logs differ at `rejected`, and `hint` is the last entry at which they could match: the
+    follower's last entry at or before `rejected` whose term is at most the term of the leader's
+    `prev`.
+    """
 
     source: ReplicaId
     target: ReplicaId
     term: Term
     match: Index = Index(0)
-    rejected: Index = Index(0)  # 0 when accepted; otherwise the `prev.index` that was refused
+    rejected: Index = Index(0)  # the rejected `prev.index`, or 0 on success
     hint: EntryId = EntryId(Index(0), Term(0))
 
 
 class Heartbeat(NamedTuple):
-    """The leader lives. `commit` never passes what the target is known to hold; `token` numbers
-    the round of read confirmations that an answer belongs to (0: none). `asks`: reads wait for
-    the answer; otherwise it may travel with whatever goes that way next, within a heartbeat.
-    `told`: the question of an earlier answer that is confirmed, with its read index `told_at`."""
+    """The leader's periodic liveness message, which also confirms reads.
+
+    Attributes:
+        commit: The commit index, capped at the target's match index.
+        token: The number of the heartbeat round, which the reply echoes. 0 means no round.
+        asks: Whether reads are waiting for the reply. If not, the follower may delay the reply by
+            up to one heartbeat interval to batch it with other messages.
+        told: The context of a piggybacked read that is now confirmed, or empty.
+        told_at: The read index for `told`.
+    """
 
     source: ReplicaId
     target: ReplicaId
@@ -79,9 +91,15 @@ class Heartbeat(NamedTuple):
 
 
 class HeartbeatReply(NamedTuple):
-    """`last` is the follower's last durable index: a leader that had a higher one acknowledged in
-    this term stops counting it (the replica lost data it had promised). `asked` echoes `asks`.
-    `question`: a patient one, never used before by its sender; a later heartbeat answers it."""
+    """A follower's response to a `Heartbeat`.
+
+    Attributes:
+        last: The follower's last durable index. If it is below an index that the follower
+            acknowledged in this term, the follower has lost data and the leader stops counting it.
+        asked: The heartbeat's `asks` flag.
+        question: The context of a piggybacked read, or empty. The sender never reuses a context for
+            another read. A later heartbeat returns the read index.
+    """
 
     source: ReplicaId
     target: ReplicaId
@@ -93,10 +111,12 @@ class HeartbeatReply(NamedTuple):
 
 
 class InstallSnapshot(NamedTuple):
-    """A whole snapshot lies staged at the receiver; its driver streamed the bytes beside the core.
+    """A notification that a complete snapshot is staged on the receiver.
 
-    Stepped by the receiver's own driver once the last chunk has come in. Answered by an
-    `AppendReply`: match is `snapshot.last.index` once it is durable, or what is already committed.
+    The drivers stream the snapshot's data outside the core, and the receiver's driver steps this
+    message after the last chunk. The response is an `AppendReply`. Its `match` is
+    `snapshot.last.index` once the snapshot is durable, or the commit index if the snapshot is out
+    of date.
     """
 
     source: ReplicaId
@@ -106,7 +126,7 @@ class InstallSnapshot(NamedTuple):
 
 
 class TimeoutNow(NamedTuple):
-    """The leader hands over: campaign at once, without a pre-vote (dissertation, section 3.10)."""
+    """An order to campaign immediately, without a pre-vote (dissertation, section 3.10)."""
 
     source: ReplicaId
     target: ReplicaId
@@ -114,7 +134,7 @@ class TimeoutNow(NamedTuple):
 
 
 class ReadRequest(NamedTuple):
-    """A follower asks its leader for a read index. `context` is never reused by its sender."""
+    """A follower's request for a read index. The sender never reuses `context` for another read."""
 
     source: ReplicaId
     target: ReplicaId
@@ -123,7 +143,7 @@ class ReadRequest(NamedTuple):
 
 
 class ReadReply(NamedTuple):
-    """The read index for `context`; 0 when the leader cannot say (no longer leader)."""
+    """The read index for `context`, or 0 if the read was rejected, as by a former leader."""
 
     source: ReplicaId
     target: ReplicaId

@@ -1,10 +1,12 @@
-"""One follower as its leader sees it, in one term.
+"""The leader's view of one follower's replication progress during one term.
 
-    PROBE      The leader does not know where the logs agree: one message at a time, until an
-               answer comes, or the answer to a heartbeat that was sent after it.
-    REPLICATE  It knows: `next` runs ahead of `match`, as far as the window allows.
-    SNAPSHOT   What the follower needs next is compacted: nothing is sent until the driver's stream
-               has ended and the follower has installed it. It is silent while it installs.
+    PROBE      The leader does not know where the logs match. It sends one message and waits for
+               the reply, or for the reply to a later heartbeat.
+    REPLICATE  The logs are known to match. The leader pipelines entries, so `next` runs ahead of
+               `match` as far as the in-flight limits allow.
+    SNAPSHOT   The entries that the follower needs are compacted. The leader sends none until the
+               driver has streamed a snapshot and the follower has installed it. The follower does
+               not respond while it installs.
 
 Source: etcd-io/raft `tracker/progress.go`; Raft (extended), section 5.3.
 """
@@ -17,7 +19,7 @@ from raft.types import Index, ReplicaId
 
 
 class ProgressState(Enum):
-    """See the module's text."""
+    """How the leader replicates to a follower. The module docstring describes each state."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -25,26 +27,26 @@ class ProgressState(Enum):
 
 
 class InflightAppend(NamedTuple):
-    """An `AppendEntries` that carries entries and is not answered."""
+    """An unacknowledged `AppendEntries` that carries entries."""
 
     prev: Index
     last: Index
-    size: int  # bytes of entries
-    round: int  # the heartbeat round after which it was sent
+    size: int  # total size of the entries, in bytes
+    round: int  # the latest heartbeat round when it was sent
 
 
 class Progress:
-    """What the leader knows and remembers of one follower.
+    """The leader's replication state for one follower.
 
     Attributes:
-        match: Entries up to here are durable there, by its own word in this term. Never falls;
-            `lost` says when it must no longer be believed.
-        next: The next entry to send. Invariant: match < next.
-        heard: When it last answered in this term, in loop seconds.
-        token: The newest heartbeat round that it answered.
-        removed_at: Where the membership stands that it is no member of; None for a member.
-        lost: It told of fewer durable entries than it had acknowledged in this term: it lost
-            what it promised, and counts for nothing until the term ends.
+        match: The highest index that the follower has acknowledged as durable in this term
+            (matchIndex). It never decreases, but must be ignored if `lost` is set.
+        next: The index of the next entry to send (nextIndex). Invariant: match < next.
+        heard: The event loop time of the follower's last response in this term.
+        token: The latest heartbeat round that the follower acknowledged.
+        removed_at: The index of the membership entry that removed the follower, or None.
+        lost: Whether the follower reported fewer durable entries than it had acknowledged in this
+            term. It then counts toward no quorum for the rest of the term.
     """
 
     __slots__ = (
@@ -65,25 +67,25 @@ class Progress:
         self.lost = False
         self.flights: deque[InflightAppend] = deque()
         self.flight_bytes = 0
-        self.waiting = False  # PROBE: the probe is not answered
-        self.waiting_round = 0  # PROBE: the heartbeat round after which it was sent
-        self.bare = False  # PROBE: the next one repeats another; it carries no entries
-        self.recheck = False  # REPLICATE: ask with a bare message whether something was lost
+        self.waiting = False  # PROBE: a probe is unanswered
+        self.waiting_round = 0  # PROBE: the latest heartbeat round when the probe was sent
+        self.bare = False  # PROBE: the next probe is a retry and carries no entries
+        self.recheck = False  # REPLICATE: send an empty append to check for a lost message
         self.recheck_prev = Index(0)
-        self.staged_round: int | None = None  # SNAPSHOT: the round when the stream ended well
-        self.sampled_round = 0  # `lost` is judged by an answer to this round or a later one:
-        self.sampled_match = Index(0)  # this much was acknowledged before it was sent
+        self.staged_round: int | None = None  # SNAPSHOT: the round when the stream completed
+        self.sampled_round = 0  # a reply to this round or a later one is checked for lost data
+        self.sampled_match = Index(0)  # the match index before `sampled_round` started
         self.removed_at: Index | None = None
-        self.told_round = 0  # the heartbeat of this round told it that `removed_at` is committed
-        self.question = b""  # a patient one: its last answer to a heartbeat brought it
-        self.question_round = 0  # a round that began later than it came in; 0: none did
-        self.question_at = Index(0)  # what was committed when that round began
-        self.round_target = Index(0)  # catching up, dissertation, section 4.2.1
+        self.told_round = 0  # the round that told the follower that `removed_at` is committed
+        self.question = b""  # the piggybacked read context from the last heartbeat reply
+        self.question_round = 0  # a round that started after `question` arrived, or 0
+        self.question_at = Index(0)  # the commit index when `question_round` started
+        self.round_target = Index(0)  # learner catch-up (dissertation, section 4.2.1)
         self.round_began = now
         self.caught_up = False
 
     def is_level(self, last: Index) -> bool:
-        """Whether a member is known to have all up to `last`, and nothing is to be sent to it."""
+        """Return whether the follower is a member, matches up to `last` and has nothing pending."""
         return (
             self.match == last
             and self.sending is ProgressState.REPLICATE
@@ -124,24 +126,26 @@ class Progress:
     # Events
 
     def pause(self, heartbeat_round: int) -> None:
-        """PROBE: wait until an answer comes, or one to a heartbeat after this round."""
+        """Pause probing until the follower replies to the probe or to a later heartbeat."""
         self.waiting = True
         self.waiting_round = heartbeat_round
 
     def flown(self, flight: InflightAppend) -> None:
-        """REPLICATE: entries up to `flight.last` were sent."""
+        """Record that entries up to `flight.last` were sent in the REPLICATE state."""
         self.flights.append(flight)
         self.flight_bytes += flight.size
         self.next = Index(flight.last + 1)
 
     def acknowledged(self, match: Index) -> bool:
-        """The follower holds everything up to `match` durably. Returns whether that is news."""
+        """Record that the follower is durable up to `match`. Return whether its match index
+        rose.
+        """
         while self.flights and self.flights[0].last <= match:
             self.flight_bytes -= self.flights.popleft().size
         news = match > self.match
         if news:
             self.match = match
-        # A late "your term is old" says nothing of the log, and looks like a match of 0.
+        # A delayed stale-term rejection looks like a match of 0, and says nothing about the log.
         if self.sending is ProgressState.PROBE and match >= self.next - 1:
             self.become_replicate()
         elif self.next <= self.match:
@@ -149,10 +153,10 @@ class Progress:
         return news
 
     def expects_rejection(self, prev: Index) -> bool:
-        """Whether a message with this `prev` is on its way, so that its rejection is news.
+        """Return whether an append with this `prev` is in flight, so that a rejection is current.
 
-        A late or repeated rejection must change nothing: following it would move `next` back
-        and send again what has long arrived (etcd#1366, openraft#1501).
+        A delayed or duplicate rejection must be ignored. Acting on it would move `next` back and
+        resend entries that have already arrived (etcd#1366, openraft#1501).
         """
         if prev <= self.match:
             return False
@@ -163,7 +167,7 @@ class Progress:
         return False
 
     def answered_heartbeat(self, heartbeat_round: int) -> None:
-        """An answer to a heartbeat overtook what was sent before it: that may be lost."""
+        """Handle a heartbeat reply. Unanswered appends sent before that heartbeat may be lost."""
         if (
             self.sending is ProgressState.PROBE
             and self.waiting

@@ -1,7 +1,8 @@
-"""What a majority says: pure arithmetic, the only place where voters are counted.
+"""Quorum arithmetic. This is the only module that counts voters.
 
-In joint consensus there are two electorates and every decision needs both, each counted by itself:
-one counter over the union would let the old majority decide alone (async-raft#62).
+Joint consensus has two voter sets, and every decision needs a majority of each, counted separately.
+A single count over their union would let the old voters decide alone (async-raft#62).
+
 Source: Raft (extended), sections 5.2, 5.4 and 6.
 """
 
@@ -13,7 +14,7 @@ from raft.types import Membership, ReplicaId
 
 
 class VoteResult(Enum):
-    """What an election says so far."""
+    """The outcome of an election so far."""
 
     PENDING = "pending"
     WON = "won"
@@ -24,18 +25,19 @@ def committed_index(acked: Iterable[int]) -> int:
     """Return the highest number that a majority of voters has acknowledged.
 
     Args:
-        acked: One number a voter, in any order; 0 for a voter not heard from. At least one.
+        acked: One number per voter, in any order, with 0 for a voter that has not responded. Must
+            not be empty.
 
     Returns:
-        A number in [0, max(acked)]. The caller judges whether it may commit: only an entry
-        of the current term may. Source: Raft (extended), section 5.4.2 and figure 8.
+        A number in [0, max(acked)]. Before committing it, the caller must check that the entry is
+        from the current term (Raft (extended), section 5.4.2 and figure 8).
     """
     ordered = sorted(acked, reverse=True)
-    return ordered[len(ordered) // 2]  # that many others and this one: a strict majority
+    return ordered[len(ordered) // 2]  # this voter and those before it are a strict majority
 
 
 def tally(voters: Iterable[ReplicaId], votes: Mapping[ReplicaId, bool]) -> VoteResult:
-    """Judge an election among `voters`; votes of anybody else do not count."""
+    """Return the outcome of an election among `voters`, ignoring votes from other replicas."""
     yes = no = size = 0
     for voter in voters:
         size += 1
@@ -49,7 +51,7 @@ def tally(voters: Iterable[ReplicaId], votes: Mapping[ReplicaId, bool]) -> VoteR
 
 
 class VoterConfig(NamedTuple):
-    """Who is counted: one set of voters, or two while a change of members is under way."""
+    """The voters of a group: one set, or two during joint consensus."""
 
     voters: tuple[ReplicaId, ...]
     outgoing: tuple[ReplicaId, ...] = ()
@@ -62,16 +64,16 @@ class VoterConfig(NamedTuple):
         )
 
     def includes(self, replica: ReplicaId) -> bool:
-        """Whether this replica is counted at all."""
+        """Return whether `replica` is a voter in either set."""
         return replica in self.voters or replica in self.outgoing
 
     @property
     def everyone(self) -> tuple[ReplicaId, ...]:
-        """Each voter of either set once, in order of ids."""
+        """The union of both voter sets, in ID order."""
         return tuple(sorted({*self.voters, *self.outgoing})) if self.outgoing else self.voters
 
     def committed(self, acked: Callable[[ReplicaId], int]) -> int:
-        """The highest number acknowledged by a majority of each set; 0 without any voter."""
+        """Return the highest number acknowledged by a majority of each set, or 0 without voters."""
         if not self.voters:
             return 0
         agreed = committed_index([acked(voter) for voter in self.voters])
@@ -80,7 +82,7 @@ class VoterConfig(NamedTuple):
         return agreed
 
     def tally(self, votes: Mapping[ReplicaId, bool]) -> VoteResult:
-        """Won with a majority of each set, lost once either cannot be won any more."""
+        """Return WON with a majority of each set, and LOST once either majority is out of reach."""
         if not self.voters:
             return VoteResult.LOST
         verdicts = {tally(self.voters, votes)}
@@ -91,5 +93,5 @@ class VoterConfig(NamedTuple):
         return VoteResult.PENDING if VoteResult.PENDING in verdicts else VoteResult.WON
 
     def agrees(self, holds: Callable[[ReplicaId], bool]) -> bool:
-        """Whether `holds` is true for a majority of each set."""
+        """Return whether `holds` is true for a majority of each set."""
         return self.tally({voter: holds(voter) for voter in self.everyone}) is VoteResult.WON

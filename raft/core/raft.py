@@ -1,17 +1,22 @@
-"""The Raft state machine of one replica of one group: pure, synchronous, sans I/O.
+"""The Raft state machine for one replica of one group.
 
-Messages and the time go in, effects come out as `Ready` values; there is no clock, no disk, no
-socket and no global chance in here, so a run is a function of its inputs. Roles change only in
-the `_become_*` methods; the candidate's state is a `Candidacy`, the leader's a `Leader`, and each
-dies with its role. What hosts run is a subclass that saves work while a group is idle
-(`raft/host/quiescence.py`); to understand this one it is not needed.
+The core is synchronous and performs no I/O. It receives messages and the current time, and returns
+effects as `Ready` values, which a *driver* (`raft/host/replica.py`) executes. It uses no clock,
+disk, socket or global RNG, so its behavior depends only on its inputs.
+
+Roles change only in the `_become_*` methods. Candidate state lives in a `Candidacy` and leader
+state in a `Leader`, and each is discarded when the role ends. Hosts run a subclass with fast paths
+for idle groups (`raft/host/quiescence.py`), which you can ignore on a first reading.
 
 Source: Raft (extended version), figure 2, and the dissertation, chapters 3, 4, 6, 9 and 10.
 
-Comments here and in the other packages cite by id: R1, S3, C2 or L4 is an invariant, defined in
-`simulator/invariants.py`; "safeguard B06" is a rule that `tests/scorecard/README.md` shows
-broken, and what notices it; `etcd#8501` is a bug of another implementation
-(`tests/raft/field-bugs.md` has those played here).
+Comments in this and the other packages use three kinds of references:
+
+- R1, S3, C2, L4 and similar IDs are invariants, defined in `simulator/invariants.py`.
+- "Safeguard B06" is a rule with a mutation test. `tests/scorecard/README.md` lists each mutation
+  and the test that detects it.
+- `etcd#8501` is a bug in another implementation. `tests/raft/field-bugs.md` lists those that have
+  regression tests here.
 """
 
 from collections import Counter
@@ -61,21 +66,24 @@ from raft.types import (
 )
 
 TERM_JUMP_MAX: Final = 2**32
-"""No group gets through more terms while a replica is away; a larger jump is a damaged message."""
+"""Maximum plausible term increase while a replica is disconnected. A message with a larger increase
+is treated as corrupt.
+"""
 
 
 class Raft(RaftStatus):
-    """One replica of one group.
+    """One replica of a Raft group.
 
     Args:
-        config: Times and bounds.
-        id: This replica; it may be no member (yet): then it follows and never campaigns.
-        log: What the log store held, all of it durable.
-        hard_state: What was durable of term and vote. Never older than what was ever sent.
-        applied: What the state machine shows; within the log or at its start.
-        rng: This replica's own stream of chance, for election timeouts.
-        now: Loop seconds.
-        patience: What it shares with the other replicas of its node; None: nothing.
+        config: Timeouts and limits.
+        id: This replica's ID. If it is not yet a member, it follows but never campaigns.
+        log: The log as loaded from the log store. All of it must be durable.
+        hard_state: The persisted term and vote. They must not be older than any message that this
+            replica has sent.
+        applied: The state machine's applied index. It must be within the log or at its start.
+        rng: This replica's RNG, used for election timeouts.
+        now: The event loop's time, in seconds.
+        patience: The election timeout shared by the node's replicas, or None to use only `rng`.
     """
 
     __slots__ = (
@@ -106,19 +114,21 @@ class Raft(RaftStatus):
             )
         )
         self._told_hard_state = hard_state
-        self._install: SnapshotMeta | None = None  # decided, not handed out yet
+        self._install: SnapshotMeta | None = None  # accepted, but not yet in a `Ready`
         self._candidacy: Candidacy | None = None
         self._forwarded = ForwardedReads(self._state)
-        self.dropped: Counter[str] = Counter()  # implausible messages, by reason
-        self._now = now  # when the core was last told the time
+        self.dropped: Counter[str] = Counter()  # counts invalid messages by reason
+        self._now = now  # the latest time passed in by the driver
         self._state.restart_election_timer(now)
         if self._state.electorate.everyone == (id,):
-            self._state.election_at = now  # the only voter waits for nobody
+            self._state.election_at = now  # a sole voter campaigns immediately
 
-    # Time
+    # Timers
 
     def timeout(self, now: float) -> None:
-        """Let time have its effect; call it at `deadline` or later. Early calls do nothing."""
+        """Fire any timers that are due. Call this at or after `deadline`; earlier calls do
+        nothing.
+        """
         self._now = now
         if self._leader is not None:
             self._leader.timeout(now)
@@ -153,9 +163,9 @@ class Raft(RaftStatus):
     # Messages
 
     def step(self, message: AnyMessage, now: float) -> None:
-        """Take a peer's message at `now`, in loop seconds; what follows shows in `ready()`.
+        """Process a message from a peer. The resulting effects appear in `ready()`.
 
-        A message that no correct peer sends is counted in `dropped` and changes nothing.
+        A message that no correct peer would send is counted in `dropped` and otherwise ignored.
         """
         self._now = now
         state = self._state
@@ -165,7 +175,7 @@ class Raft(RaftStatus):
         if isinstance(message, RequestVote):
             self._on_request_vote(message, now)
             return
-        # Settled once, here: every handler below sees the current term (section 5.1).
+        # Compare terms once, so that the handlers below never see a stale term (section 5.1).
         if message.term != state.term and not self._settle_term(message, now):
             return
         match message:
@@ -183,7 +193,8 @@ class Raft(RaftStatus):
             case InstallSnapshot():
                 self._on_install_snapshot(message, now)
             case TimeoutNow():
-                # The leader's own order: it passes PreVote and the refusal of votes.
+                # The leader requested this election, so it bypasses PreVote and the live-leader
+                # check.
                 if state.role is not Role.LEADER and state.promotable:
                     self._become_candidate(now, transfer=True)
             case ReadRequest():
@@ -194,20 +205,21 @@ class Raft(RaftStatus):
                 assert_never(message)
 
     def _settle_term(self, message: AnyMessage, now: float) -> bool:
-        """Bring our term and the message's together; whether the message is to be handled."""
+        """Handle a message whose term differs from ours. Return whether to process it further."""
         state = self._state
         if message.term > state.term:
             if message.term - state.term > TERM_JUMP_MAX:
                 self.dropped["implausible term"] += 1
                 return False
             if isinstance(message, VoteReply) and message.pre and message.granted:
-                return True  # echoes the term asked about; nobody is in it yet
-            # In replies too: a leader that never hears of its successor lives on (safeguard A16).
+                return True  # a granted pre-vote echoes a term that has not started yet
+            # Replies count too, or a deposed leader might never step down (safeguard A16).
             self._become_follower(message.term, NO_REPLICA, now)
             return True
         if isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
-            # A deposed leader learns of the new term; so does one whose follower's term ran
-            # ahead in a partition, which would otherwise be deaf to it for ever (etcd#8501).
+            # Reply with the current term so that the stale leader steps down. This also covers a
+            # follower whose term rose during a partition, which would otherwise ignore the leader
+            # forever (etcd#8501).
             state.messages.append(AppendReply(state.id, message.source, state.term))
         return False
 
@@ -220,7 +232,8 @@ class Raft(RaftStatus):
             self.dropped["implausible term"] += 1
             return
         if not request.transfer and election.has_live_leader(state, now):
-            # Neither its vote nor its term counts while a leader lives (section 4.2.3).
+            # While the leader is live, neither grant the vote nor adopt its term (dissertation,
+            # section 4.2.3).
             if request.pre:
                 election.reject_vote_request(state, request)
             return
@@ -240,7 +253,7 @@ class Raft(RaftStatus):
     def _on_vote_reply(self, reply: VoteReply, now: float) -> None:
         state, candidacy = self._state, self._candidacy
         if candidacy is None or reply.pre is not candidacy.pre:
-            return  # of an earlier campaign
+            return  # a reply to an earlier campaign
         if reply.pre and reply.granted and reply.term != state.term + 1:
             return
         match candidacy.count(state, reply):
@@ -255,7 +268,7 @@ class Raft(RaftStatus):
                 pass
 
     def _hear(self, leader: ReplicaId, now: float) -> None:
-        """The leader of this term spoke."""
+        """Record a message from the current term's leader and reset the election timer."""
         state = self._state
         assert state.role is not Role.LEADER, "two leaders in one term (R1)"
         if state.role is not Role.FOLLOWER or state.leader != leader:
@@ -266,7 +279,7 @@ class Raft(RaftStatus):
 
     def _on_append_entries(self, append: AppendEntries, now: float) -> None:
         self._hear(append.source, now)
-        if self._state.installing is None:  # else unanswered: the log is being replaced
+        if self._state.installing is None:  # do not reply while a snapshot replaces the log
             handle_append_entries(self._state, append)
 
     def _on_append_reply(self, reply: AppendReply, now: float) -> None:
@@ -285,8 +298,8 @@ class Raft(RaftStatus):
         if heartbeat.told:
             self._forwarded.told(heartbeat.told, heartbeat.told_at)
         if state.installing is not None:
-            return  # silent: an answer would speak of a log that is being replaced
-        if heartbeat.commit <= state.log.last.index:  # else this log lost entries: believe none
+            return  # a reply would describe a log that is being replaced
+        if heartbeat.commit <= state.log.last.index:  # otherwise this log has lost entries
             state.commit_to(heartbeat.commit)
         state.messages.append(self._reply(heartbeat))
 
@@ -294,7 +307,7 @@ class Raft(RaftStatus):
         state, durable = self._state, self._state.log.durable
         question = self._forwarded.patient
         said = (state.id, beat.source, state.term, beat.token, durable, beat.asks, question)
-        return tuple.__new__(HeartbeatReply, said)  # a third of what its own constructor takes
+        return tuple.__new__(HeartbeatReply, said)  # three times as fast as the constructor
 
     def _on_install_snapshot(self, install: InstallSnapshot, now: float) -> None:
         self._hear(install.source, now)
@@ -308,27 +321,30 @@ class Raft(RaftStatus):
         else:
             answer(self._state, read, Index(0))
 
-    # What the driver asks
+    # Driver interface
 
     def hears(self, voter: ReplicaId, now: float) -> bool:
-        """Whether a voter answers this leader. Who does not lead asks nobody, and says yes."""
+        """Return whether `voter` is responding to this leader. Always true on a non-leader."""
         return self._leader is None or self._leader.hears(voter, now)
 
     def propose(self, data: bytes) -> EntryId | None:
-        """Append a command to the log; None when this is not the leader, or it is handing over.
+        """Append a command to the log and return its entry ID.
+
+        Return None if this replica is not the leader or is transferring leadership.
 
         Raises:
-            Overloaded: `config.uncommitted_bytes_max` would be passed.
+            Overloaded: The command would exceed `config.uncommitted_bytes_max`.
         """
         return self._leader.propose(data) if self._leader is not None else None
 
     def read_index(self, context: bytes, *, patient: bool = False) -> None:
-        """Ask from which index on a read is linearizable; a `ReadState` answers.
+        """Request the index for a linearizable read. The result arrives as a `ReadState`.
 
         Args:
-            context: Never used before by this replica, in this life or an earlier one.
-            patient: Of a follower: let question and answer travel with heartbeats that are due
-                anyway. Only one such question waits; a newer one has the older one refused.
+            context: Identifies the request. This replica must never reuse it, even after a restart.
+            patient: On a follower, piggyback the request and its result on regular heartbeats. Only
+                one such request can be pending, so a new one causes the previous one to be
+                rejected.
         """
         if self._leader is not None:
             self._leader.read(Read(context, self._state.id))
@@ -344,29 +360,32 @@ class Raft(RaftStatus):
         remove: Sequence[ReplicaId] = (),
         promote: bool = True,
     ) -> EntryId:
-        """Begin a change of members; see `raft.core.membership.begin` for its meaning.
+        """Start a membership change. See `raft.core.membership.begin` for the arguments.
 
         Raises:
-            NotLeader: ask the leader.
-            MembershipRefused: the message says which rule forbids it.
+            NotLeader: This replica is not the leader.
+            MembershipRefused: The change is not allowed. The message gives the reason.
         """
         if self._leader is None:
             raise NotLeader()
         return self._leader.change_members(add, remove, promote)
 
     def transfer(self, to: ReplicaId) -> None:
-        """Hand the leadership to `to`; proposals are refused until it has it, at most E.
+        """Transfer leadership to `to`. Proposals are rejected meanwhile, for at most E.
 
         Raises:
-            NotLeader, TransferRefused: nothing changed.
+            NotLeader, TransferRefused: The transfer was not started.
         """
         if self._leader is None:
             raise NotLeader()
         self._leader.start_transfer(to)
 
     def persisted(self, index: Index, term: Term) -> None:
-        """The save that ended at (index, term) is durable. Call it for each save that held
-        entries, and for an installed snapshot with its last id, in the order of the Readys."""
+        """Report that the save ending at (index, term) is durable.
+
+        Call this in `Ready` order for each save that contained entries, and for each installed
+        snapshot with the ID of its last entry.
+        """
         state = self._state
         state.log.persisted(index, term)
         if state.installing is not None and state.log.durable >= state.installing.last.index:
@@ -377,27 +396,30 @@ class Raft(RaftStatus):
             self._step_down_if_resigned()
 
     def applied_to(self, index: Index) -> None:
-        """The state machine shows everything up to `index`."""
+        """Report that the state machine has applied all entries up to `index`."""
         self._state.applied_to(index)
 
     def hold_back(self, *, on: bool) -> None:
-        """While on, nothing is applied here: `ready` hands out one page of entries and no more."""
+        """Switch apply backpressure on or off. While on, only one page may be unapplied."""
         self._state.holds_back = on
 
     def compact(self, index: Index) -> SnapshotMeta:
-        """Drop the log up to `index`, which must be applied and durably so; an index already
-        dropped changes nothing. Returns the log's new start, for the log store."""
+        """Discard the log up to `index` and return its new start for the log store.
+
+        The effects of these entries must already be durable in the state machine. An index that is
+        already compacted is ignored.
+        """
         assert index <= self._state.applied, "cannot compact entries that are not applied (R7)"
         return self._state.log.compact(index)
 
     def report_snapshot(self, to: ReplicaId, ok: bool) -> None:
-        """The stream to `to` ended; `ok` when the receiver has staged all of it."""
+        """Report that the snapshot stream to `to` ended. `ok` means that all of it is staged."""
         if self._leader is not None:
             self._leader.on_snapshot_sent(to, ok)
 
     @property
     def is_quiet(self) -> bool:
-        """Whether everything that followed so far was handed out."""
+        """Whether no effects are waiting to be returned by `ready`."""
         state = self._state
         return not (
             state.commit > state.emitted
@@ -410,11 +432,11 @@ class Raft(RaftStatus):
         )
 
     def let_go(self) -> None:
-        """This replica takes part no more: give back what its log keeps in memory."""
+        """Release the log's cached entries. Call this when the replica stops."""
         self._state.log.let_go()
 
     def ready(self) -> Ready:
-        """Everything that followed since the last call; see `Ready` for the order of effects."""
+        """Return the effects since the last call. `Ready` defines the order of execution."""
         state = self._state
         if self._leader is not None:
             self._leader.flush()
@@ -428,7 +450,7 @@ class Raft(RaftStatus):
         install, self._install = self._install, None
         if install is not None:
             state.log.note_reset_saved()
-        ready = Ready(  # in the order of its fields: by their names it costs twice as much
+        ready = Ready(  # positional arguments are twice as fast as keywords
             tuple(state.early),
             hard_state,
             install,
@@ -444,7 +466,7 @@ class Raft(RaftStatus):
         )
         return ready
 
-    # Roles
+    # Role transitions
 
     def _become_follower(self, term: Term, leader: ReplicaId, now: float) -> None:
         state = self._state
@@ -467,10 +489,10 @@ class Raft(RaftStatus):
             self._forwarded.refuse_all()
 
     def _become_pre_candidate(self, now: float) -> None:
-        """Ask whether a campaign could be won; nothing durable changes (dissertation, 9.6)."""
+        """Start a pre-vote, which changes no persistent state (dissertation, section 9.6)."""
         state = self._state
         self._forwarded.refuse_all()
-        # Without a leader from here on: so this replica votes for others (openraft#1796).
+        # Forget the leader, so that this replica can vote for other candidates (openraft#1796).
         state.role, state.leader = Role.PRE_CANDIDATE, NO_REPLICA
         state.restart_election_timer(now)
         if (failover := state.failover_at(now)) is not None:
@@ -481,7 +503,7 @@ class Raft(RaftStatus):
         self._on_vote_reply(own, now)
 
     def _become_candidate(self, now: float, *, transfer: bool) -> None:
-        """Enter a new term and vote for oneself; the vote counts when it comes back, durable."""
+        """Start an election in a new term. The candidate's own vote counts once it is durable."""
         state = self._state
         assert state.role is not Role.LEADER, "a leader cannot become a candidate"
         self._forwarded.refuse_all()
@@ -494,7 +516,7 @@ class Raft(RaftStatus):
         election.request_votes(state, pre=False, transfer=transfer)
 
     def _become_leader(self, now: float) -> None:
-        """Lead this term; the empty entry commits what earlier terms left (section 5.4.2)."""
+        """Become leader and append an empty entry to commit earlier terms (section 5.4.2)."""
         state = self._state
         assert state.role is Role.CANDIDATE and state.vote == state.id
         assert state.log.last.term < state.term, "the log already has an entry from the new term"

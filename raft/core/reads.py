@@ -1,24 +1,32 @@
-"""Linearizable reads without a log entry: ReadIndex.
+"""Linearizable reads without a log entry (ReadIndex; dissertation, section 6.4).
 
-A read is served at an index that was committed when the leader was certainly the leader: after the
-read came in, a majority answered a heartbeat that was sent later still, in this term. And only once
-an entry of this term is committed, because until then a leader may not know what is committed
-(dissertation, section 6.4; etcd#7331, TiKV#6340 are what happens otherwise). One round confirms all
-reads that wait when it starts; what comes in meanwhile waits for the next.
+**Invariant: a read's index is at least the index of every write that was acknowledged before the
+read arrived.** The leader uses its commit index as the read index, under two conditions:
 
-A follower's question needs one answer less. It was sent in this term and after its read came in, so
-until then the asker had voted for nobody in a later one. Where leader and asker are a majority (two
-of three), nobody else had been elected when the read came in: what was acknowledged by then was
-acknowledged by this leader or one before it, and lies at or below its commit index (`Leader.read`).
-A question that arrives late, or twice, proves the same: its read came in before it was sent.
-The voters may have changed since the question was sent. But they change through a joint membership,
-which both halves have to commit: whoever was elected without leader and asker would have needed one
-of them, by the old half or by the new one.
+1. An entry from the current term is committed. Until then, the leader's commit index may be behind
+   that of its predecessor.
+2. A quorum has acknowledged, in this term, a heartbeat that was sent after the read arrived. This
+   proves that no later leader had been elected when the read arrived.
 
-A *patient* question costs no message: it travels on a follower's answers to heartbeats, until a
-heartbeat brings the answer. In between a round began, later than the question came in, and a
-majority answered it: the same proof, of heartbeats that are due anyway. That is how followers keep
-knowing how old they are (`raft/host/staleness.py`), at next to no cost.
+etcd#7331 and TiKV#6340 are examples of what goes wrong otherwise. One heartbeat round confirms all
+reads that are pending when it starts. Later reads wait for the next round.
+
+**Follower reads** need one acknowledgment fewer. The follower sent its `ReadRequest` in this term
+and after the read arrived, so it had not voted in a later term by then. If the leader and that
+follower form a quorum (two of three voters), no later leader had been elected when the read
+arrived. Every write acknowledged by then was acknowledged by this leader or a predecessor, and is
+therefore at or below this leader's commit index (`Leader.read`). A delayed or duplicated request
+proves the same, because the read still arrived before the request was sent.
+
+The argument also holds if the voters changed after the request was sent. Voters change only through
+a joint membership, which both the old and the new voters must commit. Any later leader would
+therefore have needed the vote of this leader or that follower, in either the old or the new set.
+
+**Piggybacked reads** (`patient` in the code) need no extra messages. The follower attaches the
+request to its heartbeat replies until a heartbeat returns the read index. The leader returns it
+only after a quorum has acknowledged a round that started after the request arrived, so the same
+proof applies. Followers use this to track their staleness at almost no cost
+(`raft/host/staleness.py`).
 """
 
 from collections import deque
@@ -30,18 +38,18 @@ from raft.core.state import State
 from raft.types import NO_REPLICA, Index, ReplicaId
 
 RETRY_HEARTBEATS: Final = 2
-"""After so many heartbeats without an answer a question to the leader is asked again."""
+"""Number of heartbeat intervals after which a follower resends an unanswered `ReadRequest`."""
 
 
 class Read(NamedTuple):
-    """Who asks: this replica itself, or a follower that gets a `ReadReply`."""
+    """A read request. `origin` is this replica, or a follower that expects a `ReadReply`."""
 
     context: bytes
     origin: ReplicaId
 
 
 class Round(NamedTuple):
-    """Reads that the answers to heartbeats numbered `token` or later confirm."""
+    """Reads with read index `at`, confirmed once a quorum acknowledges round `token` or later."""
 
     token: int
     at: Index
@@ -49,7 +57,7 @@ class Round(NamedTuple):
 
 
 class LeaderReads:
-    """Reads that a leader was asked for: lives and dies with its leadership."""
+    """The leader's pending reads. They are discarded when the leader steps down."""
 
     __slots__ = ("__dict__", "_gathered", "_rounds", "_state", "_waiting")
 
@@ -61,21 +69,21 @@ class LeaderReads:
 
     @property
     def is_empty(self) -> bool:
-        """Whether nobody waits."""
+        """Whether no reads are pending."""
         return not (self._gathered or self._rounds)
 
     @property
     def wants_round(self) -> bool:
-        """Whether to begin a round: reads wait, and none is under way during which they gather."""
+        """Whether to start a round: reads are queued, and no earlier round is in flight."""
         return bool(self._gathered) and not self._rounds
 
     @property
     def wait(self) -> bool:
-        """Whether a read waits for answers to heartbeats that have left."""
+        """Whether any read is waiting for replies to heartbeats that were already sent."""
         return bool(self._rounds)
 
     def add(self, read: Read) -> None:
-        """Take a read; beyond the bound it is refused at once."""
+        """Queue a read, or reject it immediately if `reads_waiting_max` reads are pending."""
         if self._waiting >= self._state.config.reads_waiting_max:
             answer(self._state, read, Index(0))
             return
@@ -83,13 +91,13 @@ class LeaderReads:
         self._gathered.append(read)
 
     def start(self, token: int) -> None:
-        """Heartbeats numbered `token` leave now, later than every read gathered so far."""
+        """Assign the queued reads to heartbeat round `token`, which is about to be sent."""
         if self._gathered:
             self._rounds.append(Round(token, self._state.commit, self._gathered))
             self._gathered = []
 
     def confirm(self, token: int) -> None:
-        """A majority answered heartbeats numbered `token` or later: we led when they left."""
+        """Release the reads of all rounds up to `token`, which a quorum has acknowledged."""
         while self._rounds and self._rounds[0].token <= token:
             round_ = self._rounds.popleft()
             self._waiting -= len(round_.reads)
@@ -97,7 +105,7 @@ class LeaderReads:
                 answer(self._state, read, round_.at)
 
     def refuse_all(self) -> None:
-        """The leadership ends: nobody can say any more what was committed when they asked."""
+        """Reject all pending reads, which cannot be confirmed after the leader steps down."""
         for round_ in self._rounds:
             for read in round_.reads:
                 answer(self._state, read, Index(0))
@@ -108,26 +116,26 @@ class LeaderReads:
 
 
 class ForwardedReads:
-    """Reads of this replica that its leader was asked for: they end with the leader.
+    """Reads that a follower has forwarded to its leader. They fail if the leader changes.
 
     Attributes:
-        patient: The patient question, for the answers to heartbeats; empty: there is none.
+        patient: The context of the piggybacked read to attach to heartbeat replies, or empty.
     """
 
     __slots__ = ("__dict__", "_asked", "_state", "patient")
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._asked: dict[bytes, float] = {}  # context -> last asked when
+        self._asked: dict[bytes, float] = {}  # context -> time of the last request
         self.patient = b""
 
     @property
     def waits(self) -> bool:
-        """Whether a question in a hurry is not answered."""
+        """Whether any `ReadRequest` is unanswered. Piggybacked reads do not count."""
         return bool(self._asked)
 
     def ask(self, context: bytes, now: float) -> None:
-        """Ask the leader; refused at once when there is none, or too many wait."""
+        """Forward a read to the leader. Reject it if there is no leader or too many are pending."""
         state = self._state
         full = len(self._asked) >= state.config.reads_waiting_max
         if state.leader == NO_REPLICA or full:
@@ -137,7 +145,7 @@ class ForwardedReads:
         state.messages.append(ReadRequest(state.id, state.leader, state.term, context))
 
     def ask_patiently(self, context: bytes) -> None:
-        """Ask with the answers to heartbeats. A question before it is given up."""
+        """Piggyback a read on heartbeat replies, and reject the previous piggybacked read."""
         if self.patient:
             self._state.reads.append(ReadState(self.patient, Index(0)))
         self.patient = context
@@ -145,9 +153,9 @@ class ForwardedReads:
             self.refuse_all()
 
     def ask_again(self, now: float) -> None:
-        """The leader lives: what it has not answered for two heartbeats may have been lost.
+        """Resend requests that have been unanswered for `RETRY_HEARTBEATS` intervals.
 
-        Asking twice is harmless: either answer was confirmed after the read came in.
+        Duplicates are safe, because either reply is confirmed after the read arrived.
         """
         state = self._state
         for context, asked_at in self._asked.items():
@@ -156,34 +164,37 @@ class ForwardedReads:
                 state.messages.append(ReadRequest(state.id, state.leader, state.term, context))
 
     def answered(self, reply: ReadReply) -> None:
-        """The leader's answer; a repeated one, or one not asked for, changes nothing."""
+        """Handle the leader's reply. Duplicate and unsolicited replies are ignored."""
         if reply.context in self._asked:
             del self._asked[reply.context]
             self._confirmed(reply.context, reply.index)
 
     def told(self, context: bytes, index: Index) -> None:
-        """A heartbeat brings the answer to a patient question."""
+        """Handle the result of a piggybacked read, as delivered by a heartbeat."""
         if context == self.patient:
             self.patient = b""
             self._confirmed(context, index)
 
     def _confirmed(self, context: bytes, index: Index) -> None:
-        """The index is committed at the leader of this term, and as far as our log is known to be
-        equal to its, it is so here too: a read need not wait until a heartbeat says it again."""
+        """Emit a read's result and advance the commit index toward its read index.
+
+        The read index is committed on this term's leader, so the follower may commit as far as its
+        log is known to match the leader's. The read then need not wait for the next heartbeat.
+        """
         state = self._state
         state.reads.append(ReadState(context, index))
         if state.agreed.term == state.term and state.installing is None:
             state.commit_to(min(index, state.agreed.index, state.log.last.index))
 
     def refuse_all(self) -> None:
-        """The leader is gone or another: the answers will not come."""
+        """Reject all forwarded reads, because the leader has changed or is unknown."""
         for context in (*self._asked, *([self.patient] if self.patient else ())):
             self._state.reads.append(ReadState(context, Index(0)))
         self._asked, self.patient = {}, b""
 
 
 def answer(state: State, read: Read, index: Index) -> None:
-    """Tell whoever asked; index 0 refuses."""
+    """Deliver the read index to the read's origin. Index 0 rejects the read."""
     if read.origin == state.id:
         state.reads.append(ReadState(read.context, index))
     else:

@@ -1,6 +1,7 @@
-"""Effects, in the one safe order: what the core wants done, as one value.
+"""`Ready`: the effects that the core asks its driver to execute.
 
-The field order is the safety argument; `raft/host/replica.py` is the only code that carries it out.
+Safety depends on executing them in field order. `raft/host/replica.py` is the only code that does
+so.
 """
 
 from typing import Final, NamedTuple
@@ -10,36 +11,43 @@ from raft.types import Entry, HardState, Index, ReplicaId, SnapshotMeta
 
 
 class ReadState(NamedTuple):
-    """A confirmed read: serve it once `applied >= index`. Index 0: refused, leadership was lost."""
+    """The result of a read request. Serve the read once `applied >= index`.
+
+    Index 0 means that the read was rejected, for example because leadership was lost.
+    """
 
     context: bytes
     index: Index  # type: ignore[assignment]  # hides tuple.index, which nobody calls
 
 
 class Ready(NamedTuple):
-    """Everything that followed from the steps since the last `ready()`. Empty is false.
+    """The effects produced since the last `ready()`. An empty `Ready` is false.
 
-    In this order: 1. `early` may leave while 2 is on its way to the disk: appends
-    (dissertation, 10.2.1) and a leader's heartbeats, of a term that is durable already.
-    2. `hard_state` and `entries` are one durable batch; entries replace any suffix
-    from `entries[0].index` on. A `snapshot` is installed after it, in steps of its own that a crash
-    may cut anywhere (`Replica._install`). 3. `messages` leave once 2, and all that earlier
-    values saved, is durable: each is a promise.
-    4. `committed` is applied in order, each entry exactly once, and only when it is durable
-    *here* too. 5. `reads` are served once applied reaches their index.
+    The driver must execute them in this order:
+
+    1. Send `early`, which may overlap with step 2. It contains the leader's appends (dissertation,
+       section 10.2.1) and heartbeats, whose term is already durable.
+    2. Persist `hard_state` and `entries` in one atomic batch. The entries replace any existing ones
+       from `entries[0].index` onward. Then install `snapshot`, in separate steps that tolerate a
+       crash at any point (`Replica._install`).
+    3. Send `messages` once step 2 and the saves of all earlier `Ready` values are durable. Votes
+       and acknowledgments must never be forgotten after they are sent.
+    4. Apply `committed` in order, each entry exactly once. It contains only entries that are also
+       durable on *this* replica.
+    5. Serve each of `reads` once the applied index reaches its read index.
     """
 
     early: tuple[AppendEntries | Heartbeat, ...] = ()
-    hard_state: HardState | None = None  # None: unchanged
-    snapshot: SnapshotMeta | None = None  # install the staged snapshot and restart the log there
+    hard_state: HardState | None = None  # None if unchanged
+    snapshot: SnapshotMeta | None = None  # the staged snapshot to install; the log restarts there
     entries: tuple[Entry, ...] = ()
     messages: tuple[AnyMessage, ...] = ()
     committed: tuple[Entry, ...] = ()
     reads: tuple[ReadState, ...] = ()
-    send_snapshot: tuple[ReplicaId, ...] = ()  # followers whose next entries were compacted away
+    send_snapshot: tuple[ReplicaId, ...] = ()  # followers whose next entries are compacted
 
     def __bool__(self) -> bool:
-        return any(self)  # a NamedTuple of empty fields is otherwise true
+        return any(self)  # a non-empty tuple would always be true
 
     @property
     def must_save(self) -> bool:
@@ -47,4 +55,4 @@ class Ready(NamedTuple):
 
 
 NOTHING: Final = Ready()
-"""What a core with nothing to do says; this very value, so that a driver need not look into it."""
+"""The `Ready` returned when there is nothing to do. Drivers can test for it by identity."""

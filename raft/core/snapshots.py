@@ -1,9 +1,12 @@
-"""Snapshots, as far as the core decides them; the bytes travel beside it, driver to driver.
+"""The core's handling of snapshots. The drivers transfer the data itself.
 
-Source: Raft (extended), section 7. The rules, each paid for by somebody: a snapshot older than what
-is committed changes nothing (or state would go back in time); one whose last entry the log already
-holds is not needed; over any other log it drops *everything*, tail and memberships, because the
-tail contradicts it (hashicorp/raft#697, openraft#1808).
+A follower treats a received snapshot in one of three ways (Raft (extended), section 7):
+
+- If the snapshot ends at or below the commit index, it is ignored, because installing it would roll
+  back the state.
+- If the log already contains the snapshot's last entry, only the commit index advances.
+- Otherwise the snapshot replaces the *entire* log, including later entries and their memberships,
+  because they conflict with it (hashicorp/raft#697, openraft#1808).
 """
 
 from raft.core.messages import AppendReply, InstallSnapshot
@@ -13,16 +16,16 @@ from raft.types import Index
 
 
 def handle_install_snapshot(state: State, install: InstallSnapshot) -> bool:
-    """Judge a snapshot that lies staged here; whether it is to be installed.
+    """Handle a fully staged snapshot and return whether the driver must install it.
 
-    The acknowledgement leaves through `messages`, so after the installation is durable.
+    The reply goes through `messages`, so it is sent only after the installation is durable.
     """
     snapshot = install.snapshot
     installs = False
     if snapshot.last.index <= state.commit:
         match = state.commit
     elif state.log.holds(snapshot.last):
-        state.commit_to(snapshot.last.index)  # a snapshot holds only what is committed
+        state.commit_to(snapshot.last.index)  # a snapshot contains only committed entries
         match = snapshot.last.index
     else:
         state.log.reset(snapshot)
@@ -35,8 +38,11 @@ def handle_install_snapshot(state: State, install: InstallSnapshot) -> bool:
 
 
 def stream_ended(progress: Progress, *, complete: bool, heartbeat_round: int) -> None:
-    """The driver's stream to a follower ended. An incomplete one is tried again after the next
-    sign of life, not at once: a follower that cannot take it must not be flooded."""
+    """Record the end of a snapshot stream to a follower.
+
+    A failed stream is retried only after the follower's next response, so that a follower that
+    cannot accept the snapshot is not flooded.
+    """
     if progress.sending is not ProgressState.SNAPSHOT:
         return
     if complete:

@@ -1,4 +1,4 @@
-"""Figure 2's fields, and what the core wants done since the last `ready()`."""
+"""A replica's Raft state (figure 2) and the effects pending for the next `ready()`."""
 
 from collections import deque
 from random import Random
@@ -26,28 +26,31 @@ from raft.types import (
 
 NEVER: Final = float("inf")
 WAIT_FACTOR_MAX: Final = 16
-"""However many campaigns failed, the next one waits at most this many times as long as usual."""
+"""Maximum factor by which failed elections lengthen the election timeout."""
 
 
 class State:
-    """What every part of the core shares. Roles change in `raft.py` alone.
+    """The state shared by all parts of the core. Only `raft.py` changes the role.
 
     Attributes:
-        term, vote: Figure 2, persistent; they leave through `Ready.hard_state` before any
-            message that shows them.
-        leader: Who leads `term`, NOBODY when unknown. While it is heard, others get no vote here.
-        commit: Entries up to here are committed. Never falls.
-        emitted: Entries up to here were handed out to be applied.
-        applied: Entries up to here were applied. Invariant R7: applied <= emitted <= commit.
-        heard_at: When the leader of `term` was last heard, in loop seconds.
-        election_at: When this replica will campaign unless it hears a leader or votes.
+        term, vote: The persistent state of figure 2. They are saved through `Ready.hard_state`
+            before any message that depends on them is sent.
+        leader: The leader of `term`, or `NO_REPLICA` if unknown. While it is live, this replica
+            grants no votes.
+        commit: The commit index. It never decreases.
+        emitted: The index of the last entry passed to the driver to be applied.
+        applied: The applied index. Invariant R7: applied <= emitted <= commit.
+        heard_at: The event loop time of the last message from the leader of `term`.
+        election_at: The election deadline. A message from the leader or a granted vote resets it.
         failover: The schedule of early pre-votes, if the leader of `term` was reported down.
-        slow_disk_at: When this replica, leading, was last held up by its own disk alone.
-        installing: A snapshot that is replacing state and log; durable when `persisted` says so.
-        holds_back: Whether one page at a time is handed out to be applied, and no more.
-        agreed: Up to its index this log equals that of the leader of its term, by what that leader
-            sent; of another term than `term` it says nothing. A leader only appends, so it stays
-            true while the term lasts.
+        slow_disk_at: The last time that this replica, as leader, found its disk to be the
+            bottleneck.
+        installing: The snapshot that is replacing the state and log, until `persisted` reports it
+            durable.
+        holds_back: Whether at most one page of emitted entries may be unapplied.
+        agreed: The log is known to match that of the leader of `agreed.term` up to `agreed.index`.
+            This is meaningful only while `agreed.term == term`. It remains true for the whole term,
+            because a leader only appends.
     """
 
     __slots__ = (
@@ -84,7 +87,7 @@ class State:
         self.heard_at = -NEVER
         self.election_at = NEVER
         self.failover: Failover | None = None
-        self.led_term = self.term  # the last one in which a leader was known
+        self.led_term = self.term  # the last term with a known leader
         self.slow_disk_at = -NEVER
         self.installing: SnapshotMeta | None = None
         self.agreed = EntryId(Index(0), Term(0))
@@ -95,7 +98,7 @@ class State:
         self.reads: list[ReadState] = []
         self.send_snapshot: list[ReplicaId] = []
 
-        self._unapplied: deque[tuple[Index, int]] = deque()  # (last index, bytes) a batch
+        self._unapplied: deque[tuple[Index, int]] = deque()  # (last index, bytes) per page
         self._unapplied_bytes = 0
         self._counted: Membership | None = None
         self._electorate = VoterConfig(())
@@ -103,7 +106,7 @@ class State:
 
     @property
     def electorate(self) -> VoterConfig:
-        """Who is counted now: the membership in force is the last in the log."""
+        """The voters of the latest membership in the log."""
         membership = self.log.membership
         if membership is not self._counted:
             self._counted = membership
@@ -113,11 +116,12 @@ class State:
 
     @property
     def promotable(self) -> bool:
-        """Whether this replica may campaign: a voter whose state is whole.
+        """Whether this replica may campaign: it is a voter and is not installing a snapshot.
 
-        Or one whose removal is not known to be committed: it may be the only one that holds the
-        entry, and a voter of the electorate before that must agree to any other candidate
-        (dissertation, section 4.2.2). It then asks for votes without counting its own.
+        A removed voter may also campaign until it knows that its removal is committed. It may be
+        the only replica with the removal entry, and any other candidate may still need its vote
+        under the previous membership (dissertation, section 4.2.2). It does not count its own vote
+        in that case.
         """
         if self.installing is not None:
             return False
@@ -134,7 +138,10 @@ class State:
         return VoterConfig.of(before).includes(self.id)
 
     def wait_for_leader(self, now: float) -> None:
-        """It was just heard. All replicas of a node wait equally long (`election_timeout.py`)."""
+        """Reset the election timer after a message from the leader.
+
+        This uses the node's shared timeout (see `election_timeout.py`).
+        """
         if self.patience is None:
             self.restart_election_timer(now)
             return
@@ -143,12 +150,12 @@ class State:
         self.election_at = now + config.election_seconds_min + self.patience.share(now) * span
 
     def restart_election_timer(self, now: float) -> None:
-        """Drawn anew each time, so that two candidates do not split votes for ever (5.2).
+        """Reset the election timer with a new random timeout to avoid split votes (section 5.2).
 
-        A vote waits for two disks, the candidate's and the voter's, and where those are slow it may
-        take longer than the wait. The next campaign would begin before it comes, for ever: so each
-        one that ended without a leader makes the next ones longer. PreVote sees to it that only a
-        majority raises terms.
+        A vote waits for the disks of both the candidate and the voter. If they are slow, every
+        election could time out before its votes arrive. The timeout therefore backs off with each
+        term that ends without a leader. PreVote ensures that terms increase only with the support
+        of a majority.
         """
         config = self.config
         span = config.election_seconds_max - config.election_seconds_min
@@ -164,7 +171,7 @@ class State:
         return failover if failover is not None and now < failover.until else None
 
     def commit_to(self, index: Index) -> None:
-        """Raise the commit index; a lower one is old news."""
+        """Advance the commit index to `index`. A lower index is ignored."""
         if index > self.commit:
             assert index <= self.log.last.index, "commit index is past the last index (R7)"
             self.commit = index
@@ -173,18 +180,21 @@ class State:
 
     @property
     def has_effects(self) -> bool:
-        """Whether something waits to be sent or told."""
+        """Whether any message, read result or snapshot request is pending."""
         return bool(self.messages or self.early or self.reads or self.send_snapshot)
 
     def forget_effects(self) -> None:
-        """They were handed out."""
+        """Clear the pending effects after they have been put into a `Ready`."""
         self.early, self.messages, self.reads, self.send_snapshot = [], [], [], []
 
     # Applying
 
     def take_committed(self) -> tuple[Entry, ...]:
-        """The next entries to apply: committed *and durable here*, so that a crash never leaves
-        a state machine ahead of its log (safeguard H10); a bounded page at a time."""
+        """Return the next size-limited page of entries to apply.
+
+        The entries must be committed *and durable on this replica*, so that a crash never leaves
+        the state machine ahead of its log (safeguard H10).
+        """
         hi = self.commit
         if hi <= self.emitted:
             return ()
@@ -195,7 +205,7 @@ class State:
             return ()
         lo = Index(self.emitted + 1)
         page = self.log.slice(lo, Index(hi + 1), self.config.append_bytes_max)
-        # Only what the page holds was handed out (etcd-io/raft 8ecce32 lost the rest).
+        # Advance only to the end of the page, or entries would be skipped (etcd-io/raft 8ecce32).
         self.emitted = page[-1].index
         size = sum(map(entry_bytes, page))
         self._unapplied.append((self.emitted, size))
@@ -203,7 +213,7 @@ class State:
         return page
 
     def applied_to(self, index: Index) -> None:
-        """The state machine shows everything up to `index`."""
+        """Record that the state machine has applied all entries up to `index`."""
         assert self.applied <= index <= self.emitted, (
             "applied index moved backward or past the emitted entries"
         )
@@ -212,7 +222,9 @@ class State:
             self._unapplied_bytes -= self._unapplied.popleft()[1]
 
     def restored_to(self, index: Index) -> None:
-        """A snapshot stands for everything up to `index`: nothing before it is applied again."""
+        """Record that a snapshot covers all entries up to `index`, so they are not applied
+        again.
+        """
         self.commit = self.emitted = index
         self._unapplied.clear()
         self._unapplied_bytes = 0

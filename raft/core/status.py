@@ -1,4 +1,4 @@
-"""What may be seen of a core from outside: read-only, and true between any two steps."""
+"""A read-only view of a Raft core, consistent between any two steps."""
 
 from typing import Final
 
@@ -12,17 +12,17 @@ from raft.types import NO_REPLICA, Index, Membership, NodeId, ReplicaId, Role, T
 
 
 class RaftStatus:
-    """The base of `raft.core.raft.Raft`, which alone changes what is shown here."""
+    """The read-only properties of `raft.core.raft.Raft`, which derives from this class."""
 
     __slots__ = ("_leader", "_state", "id", "log")
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._leader: Leader | None = None
-        # What stays the same as long as the core lives is no property: it is asked for often.
+        # These never change and are read often, so they are attributes instead of properties.
         self.id: Final[ReplicaId] = state.id
         self.log: Final[Log] = state.log
-        """To look at; only the core changes it."""
+        """The replica's log. Only the core may modify it."""
 
     @property
     def config(self) -> RaftConfig:
@@ -42,12 +42,12 @@ class RaftStatus:
 
     @property
     def leader(self) -> ReplicaId:
-        """Who leads this term as far as is known here; NOBODY otherwise."""
+        """The leader of the current term, or `NO_REPLICA` if unknown."""
         return self._state.leader
 
     @property
     def heard_at(self) -> float:
-        """When the leader of this term was last heard, in loop seconds."""
+        """The event loop time of the last message from the current leader."""
         return self._state.heard_at
 
     @property
@@ -60,41 +60,42 @@ class RaftStatus:
 
     @property
     def membership(self) -> Membership:
-        """In force here: the last in the log, committed or not."""
+        """The latest membership in the log, committed or not."""
         return self._state.log.membership
 
     @property
     def progress(self) -> dict[ReplicaId, Progress]:
-        """Of a leader: each follower as it sees it, to look at; empty otherwise."""
+        """The progress of each follower, or empty on a non-leader. Do not modify it."""
         return self._leader.replication.followers if self._leader is not None else {}
 
     @property
     def lost_replicas(self) -> tuple[ReplicaId, ...]:
-        """Of a leader: who lost what it had acknowledged in this term, and counts no more."""
+        """The followers that lost entries they acknowledged in this term. Empty on a non-leader."""
         return tuple(p.id for p in self.progress.values() if p.lost)
 
     @property
     def uncommitted_bytes(self) -> int:
-        """Of a leader: the bytes of its own commands that wait for commit; 0 otherwise."""
+        """The size of the leader's uncommitted commands, or 0 on a non-leader."""
         return self._leader.uncommitted_bytes if self._leader is not None else 0
 
     @property
     def slow_disk_at(self) -> float:
-        """When this replica last led and was held up by its own disk alone, in loop seconds; it
-        outlives the leadership, so that it is not given back at once."""
+        """The last event loop time at which this replica, as leader, was limited by its own disk.
+
+        It is kept after the replica steps down, so that leadership is not moved straight back.
+        """
         return self._state.slow_disk_at
 
     @property
     def removed(self) -> bool:
-        """Whether it is committed that this replica is no member any more; it never changes
-        back, because an id is never used again.
+        """Whether this replica's removal is committed. This is final, because IDs are not reused.
 
-        A membership from before its id was given says nothing of it: a newcomer that is filled
-        reads of all who belonged before it, and must not take itself for removed meanwhile.
+        Memberships from before the replica's ID was assigned are ignored. A new replica replays
+        them while catching up, and must not conclude that it was removed.
         """
         state = self._state
         if state.electorate.includes(self.id):
-            return False  # as nearly always
+            return False  # the common case
         log = state.log
         membership = log.membership
         if log.membership_index > state.commit or self.id >= membership.next_id:
@@ -103,13 +104,13 @@ class RaftStatus:
 
     @property
     def transfer_target(self) -> ReplicaId:
-        """To whom the leadership is being handed; NOBODY outside a transfer."""
+        """The target of the current leadership transfer, or `NO_REPLICA`."""
         transfer = self._leader.transfer if self._leader is not None else None
         return transfer.to if transfer is not None else NO_REPLICA
 
     @property
     def deadline(self) -> float:
-        """When `timeout` wants to be called, in loop seconds; infinite when never."""
+        """The event loop time at which `timeout` must next be called, or infinity."""
         if self._leader is not None:
             return self._leader.deadline
         return self._state.election_at if self._state.promotable else NEVER
@@ -119,9 +120,9 @@ class RaftStatus:
         return self._state.failover_at(now) is not None
 
     def successors(self, now: float) -> dict[NodeId, ReplicaId]:
-        """Of a leader: the nodes whose voters could lead at once; none otherwise."""
+        """Return the voters that could take over immediately, by node. Empty on a non-leader."""
         return self._leader.successors(now) if self._leader is not None else {}
 
     def best_successor(self) -> ReplicaId | None:
-        """Of a leader: the other voter that is furthest; None otherwise."""
+        """Return the most up-to-date other voter, or None if there is none or on a non-leader."""
         return self._leader.best_successor() if self._leader is not None else None

@@ -1,11 +1,11 @@
-"""One line of text for each effect: what golden traces hold and what debug logs print.
+"""Formats each effect as one line of text, for golden traces and debug logs.
 
     sync  1: term=1 vote=1 entries=[1/1]
     send  1->2 AppendEntries term=1 prev=0/0 entries=[1/1] commit=0
     role  1: leader term=1
 
-A line shows places and numbers, never a command's bytes. The format is read by people and compared
-by `tests/raft/test_traces.py`; nothing parses it.
+Lines show indexes and terms, never a command's data. The format is meant for people.
+`tests/raft/test_traces.py` compares it with golden files, but nothing parses it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -32,7 +32,7 @@ ENTRIES_SHOWN_MAX: Final = 8
 
 
 def ready_lines(replica: ReplicaId, ready: Ready) -> Iterator[str]:
-    """What a `Ready` asks for, in its order."""
+    """Yield one line per effect of `ready`, in execution order."""
     for early in ready.early:
         yield message_line(early)
     if ready.must_save:
@@ -49,18 +49,18 @@ def ready_lines(replica: ReplicaId, ready: Ready) -> Iterator[str]:
 
 
 def role_line(core: Raft) -> str:
-    """Who this replica is now."""
+    """Format the replica's role, term and leader."""
     leader = "" if core.leader in (NO_REPLICA, core.id) else f" leader={core.leader}"
     return f"role  {core.id}: {core.role.value} term={core.term}{leader}"
 
 
 def message_line(message: AnyMessage) -> str:
-    """A message on its way."""
+    """Format a message with its source and target."""
     return f"send  {message.source}->{message.target} {message_text(message)}"
 
 
 def message_text(message: AnyMessage) -> str:
-    """What a message says, without its way."""
+    """Format a message without its source and target."""
     match message:
         case RequestVote(_, _, term, last, pre, transfer):
             kind = "RequestPreVote" if pre else "RequestVote"
@@ -95,24 +95,24 @@ def message_text(message: AnyMessage) -> str:
 
 
 def id_text(entry: EntryId) -> str:
-    """`index/term`."""
+    """Format an entry ID as `index/term`."""
     return f"{entry.index}/{entry.term}"
 
 
 def entries_text(entries: Sequence[Entry]) -> str:
-    """`[1/1 2/1]`; a long row shows its ends and how many there are."""
+    """Format entries as `[1/1 2/1]`. A long list shows only its first, last and length."""
     if len(entries) > ENTRIES_SHOWN_MAX:
         return f"[{id_text(entries[0].id)} .. {id_text(entries[-1].id)} ({len(entries)})]"
     return f"[{' '.join(id_text(entry.id) for entry in entries)}]"
 
 
 def snapshot_text(snapshot: SnapshotMeta) -> str:
-    """Where a snapshot ends and who the members are there."""
+    """Format a snapshot's last entry and membership."""
     return f"last={id_text(snapshot.last)} {membership_text(snapshot.membership)}"
 
 
 def membership_text(membership: Membership) -> str:
-    """`voters=(1 2 3)`, and what else is under way."""
+    """Format a membership as `voters=(1 2 3)`, followed by any learners and pending changes."""
     parts = [f"voters={_ids(membership.voters)}"]
     if membership.outgoing:
         parts.append(f"outgoing={_ids(membership.outgoing)}")
@@ -126,7 +126,7 @@ def membership_text(membership: Membership) -> str:
 
 
 def context_text(context: bytes) -> str:
-    """A read's context in hexadecimal digits."""
+    """Format a read context in hexadecimal."""
     return f"context={context.hex()}"
 
 
