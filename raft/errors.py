@@ -1,21 +1,21 @@
-"""What can go wrong in consensus. Callers branch on the policy (`retriable`), not on names.
+"""The exceptions of the `raft` package. Callers should branch on `retriable`, not on the class.
 
 RaftError
-├── NotLeader           ask the leader that the error names; nothing was proposed
-├── Unavailable         no leader, or none that could be confirmed in time; nothing was proposed
-├── OutcomeUnknown      proposed, and whether it will be applied cannot be known here
+├── NotLeader           retry at the leader named in the error; nothing was proposed
+├── Unavailable         no leader could be confirmed in time; nothing was proposed
+├── OutcomeUnknown      proposed, but this replica cannot tell whether it will be applied
 ├── Overloaded          too much is uncommitted, or for too long; nothing was proposed
-├── MembershipRefused   a change of members that would not be safe, or makes no sense
-│   └── MembershipBusy  not now: another change comes first
-├── TransferRefused     the leadership cannot be handed to that replica
-├── ReplicaStopped      this replica broke an invariant (or was closed) and fell silent
-├── Compacted           the entry is in a snapshot, no longer in the log
-├── BadMessage          bytes of a peer that are not a message
-├── BadChunk            bytes of a snapshot that do not fit
-├── StopReplica         the state machine met what it must not guess about
-├── DataUnusable        what the disk holds is damaged, cut, another's or newer: refuse to start
-├── DataInUse           another process (or another handle of this one) has the directory open
-└── StorageFailed       a write, sync or read failed: the handle is dead and the process ends
+├── MembershipRefused   the membership change is unsafe or invalid
+│   └── MembershipBusy  another change must finish first
+├── TransferRefused     leadership cannot be transferred to that replica
+├── ReplicaStopped      the replica violated an invariant or was closed
+├── Compacted           the entry is covered by a snapshot and no longer in the log
+├── BadMessage          a peer sent an invalid message
+├── BadChunk            a snapshot chunk is invalid
+├── StopReplica         the state machine found data that it cannot safely interpret
+├── DataUnusable        the data is corrupt, truncated, too new or another node's; do not start
+├── DataInUse           another process, or another handle in this one, has the directory open
+└── StorageFailed       a write, fsync or read failed; the handle is unusable and the process exits
 """
 
 from typing import ClassVar
@@ -24,13 +24,13 @@ from raft.types import Index, Member
 
 
 class RaftError(Exception):
-    """Base of everything that `raft` raises on purpose."""
+    """The base class of all errors that `raft` raises deliberately."""
 
     retriable = False
 
 
 class NotLeader(RaftError):
-    """Only the leader can do this. `leader` is who that probably is, None if unknown."""
+    """The operation requires the leader. `leader` is the probable leader, or None if unknown."""
 
     retriable = True
 
@@ -40,47 +40,47 @@ class NotLeader(RaftError):
 
 
 class Unavailable(RaftError):
-    """No leader could be confirmed; nothing was done."""
+    """No leader could be confirmed. The request had no effect."""
 
     retriable = True
 
 
 class OutcomeUnknown(RaftError):
-    """The command was proposed and may yet be applied; repeat it only within a session."""
+    """The command was proposed and may still be applied. Retry it only within a session."""
 
     retriable = True
 
 
 class Overloaded(RaftError):
-    """More than the allowed bytes wait, or something waits for too long; try again later."""
+    """Too much data is pending, or a command has waited too long. Retry later."""
 
     retriable = True
 
 
 class MembershipRefused(RaftError):
-    """The change of members has no effect: the message says which rule forbids it."""
+    """The membership change was rejected. The message gives the reason."""
 
 
 class MembershipBusy(MembershipRefused):
-    """Another change, or a new leader's first entry, comes first: look again, then try again."""
+    """Another change, or a new leader's first entry, must commit first. Recheck and retry."""
 
     retriable = True
 
 
 class TransferRefused(RaftError):
-    """The leadership stays where it is: the message says why."""
+    """The leadership transfer was rejected. The message gives the reason."""
 
 
 class ReplicaStopped(RaftError):
-    """The replica fell silent; the message says why."""
+    """The replica has stopped. The message gives the reason."""
 
     retriable = True
 
 
 class Compacted(RaftError):
-    """The log no longer holds this index: it lies in a snapshot.
+    """The index is covered by a snapshot and is no longer in the log.
 
-    An error, never a term 0 that would match another 0 (etcd-io/raft 76f1249).
+    This is an error because returning term 0 could match another 0 (etcd-io/raft 76f1249).
     """
 
     def __init__(self, index: Index, first: Index) -> None:
@@ -89,41 +89,40 @@ class Compacted(RaftError):
 
 
 class BadMessage(RaftError):
-    """A peer's bytes do not decode to a plausible message: counted and dropped."""
+    """Data from a peer is not a valid message. The receiver counts and drops it."""
 
 
 class BadChunk(RaftError):
-    """A piece of a snapshot is damaged, out of order or of another snapshot."""
+    """A snapshot chunk is corrupt, out of order, or belongs to another snapshot."""
 
 
 class StopReplica(RaftError):
-    """A committed command that this version cannot apply; guessing would split the replicas."""
+    """This version cannot apply a committed command. Guessing would make the replicas diverge."""
 
 
 class DataUnusable(RaftError):
-    """This node's data or identity cannot be used: the process exits with status 4.
+    """This node's data or identity cannot be used. The process exits with status 4.
 
-    The message names the file or record, what is wrong with it, and what to do.
+    The message names the file or record, the problem and the remedy.
     """
 
 
 class DataInUse(RaftError):
-    """The directory is open already; the process exits with status 5 and touches nothing."""
+    """The directory is already open. The process exits with status 5 and changes nothing."""
 
 
 class StorageFailed(RaftError):
-    """A write, a sync or a checked read failed; nothing on this handle may be tried again.
+    """A write, fsync or verified read failed. No operation on this handle may be retried.
 
-    In production nobody sees it: the process has ended with `exit_status` before it is raised.
-    After a failed fsync the page cache lies (ATC'20), and LevelDB goes on after a failed append
-    with a hole in its log (measured: 50 of 50 later writes, acknowledged, were gone at the next
-    start).
+    In production, the process exits with `exit_status` before this is raised. After a failed fsync,
+    the page cache may not match the disk (ATC'20). After a failed append, LevelDB continues with a
+    hole in its WAL; in a test, 50 of 50 later acknowledged writes were missing after a restart.
     """
 
     exit_status: ClassVar[int] = 4
 
 
 class OutOfFiles(StorageFailed):
-    """As `StorageFailed`, but nothing is wrong with the disk: the process may be started again."""
+    """A `StorageFailed` caused by the open-file limit. The disk is fine, so a restart is safe."""
 
     exit_status: ClassVar[int] = 1

@@ -1,12 +1,12 @@
-"""What mypyc is told about a class. It reads that when it compiles.
+"""The `mypyc_attr` class decorator, which mypyc reads at compile time.
 
-At run time there is nothing to do, so nobody has to install `mypy_extensions`. This module itself
-is never compiled.
+It is a no-op at run time, so `mypy_extensions` need not be installed. This module is never
+compiled.
 """
 
 from typing import TYPE_CHECKING, Any
 
-if TYPE_CHECKING:  # mypyc knows the decorator by where it comes from
+if TYPE_CHECKING:  # mypyc recognizes the decorator by its origin
     from mypy_extensions import mypyc_attr as mypyc_attr
 else:
 

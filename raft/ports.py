@@ -1,8 +1,9 @@
-"""Ports: what consensus needs of the world, as Protocols. Adapters satisfy them structurally.
+"""Ports: the storage, network and state machine interfaces that Raft depends on.
 
-Disk adapters: `raft/disk/leveldb.py` (production), `raft/disk/memory.py` (in-memory stores) and
-`labrpc/sim/disk.py` (simulated). One conformance suite, `tests/conformance/`, runs on all of them.
-Record formats live above the port.
+Adapters implement these protocols structurally. The disk adapters are `raft/disk/leveldb.py`
+(production), `raft/disk/memory.py` (in-memory stores) and `labrpc/sim/disk.py` (simulation), and
+the conformance suite in `tests/conformance/` runs on all of them. A *row* is a key and its value.
+Record formats are defined by the callers, not by the adapters.
 """
 
 import asyncio
@@ -12,7 +13,7 @@ from typing import Protocol, runtime_checkable
 from raft.types import Entry, EntryId, Index, Membership, SnapshotMeta
 
 Write = tuple[bytes, bytes | None]
-"""A row to put, or (with None) a key to delete."""
+"""A key and the value to put, or None to delete the key."""
 
 
 class Reader(Protocol):
@@ -23,70 +24,79 @@ class Reader(Protocol):
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Rows with `lo <= key < hi`, in key order (or backwards)."""
+        """Iterate over the rows with `lo <= key < hi`, in ascending or descending key order."""
         ...
 
 
 @runtime_checkable
 class SizeEstimator(Protocol):
-    """A map that can say how much it holds, if it is cheap to say."""
+    """A map that can cheaply estimate the size of a key range."""
 
     def size(self, lo: bytes, hi: bytes) -> int:
-        """About how many bytes the rows with `lo <= key < hi` take on the disk; 0: not known."""
+        """Return the approximate disk usage of `lo <= key < hi` in bytes, or 0 if unknown."""
         ...
 
 
 class DiskSnapshot(Reader, Protocol):
-    """The map as it stood when the snapshot was taken."""
+    """A read-only, point-in-time view of a `Disk`."""
 
     def close(self) -> None: ...
 
 
 class LateRow(Protocol):
-    """A row that is put into bytes when somebody asks for them: a reader, or the database.
+    """A value that is encoded lazily, when a reader or the database needs its bytes.
 
-    A row that changes with every command is mostly never asked for. Like bytes it does not change:
-    a newer row is another object. It may be asked in a thread, and more than once; and it keeps
-    little in memory, 1 KiB or so.
+    This saves work for rows that change with every command and are rarely read. The object must be
+    immutable and small (about 1 KiB). `encode` may be called more than once and from another
+    thread.
     """
 
     def encode(self) -> bytes: ...
 
 
 LateWrite = tuple[bytes, bytes | LateRow | None]
-"""A key, and its new row, late perhaps; None: it is deleted."""
+"""Like `Write`, but the value may be a `LateRow`."""
 
 
 @runtime_checkable
 class TakesLateRows(Protocol):
-    """A disk whose `write` takes late rows as values too, and makes them when they are needed."""
+    """A disk whose `write` also accepts `LateRow` values and encodes them on demand."""
 
     takes_late_rows: bool
 
 
 class Disk(Reader, Protocol):
-    """An ordered bytes map. A failed write ends the process (or the simulated node): no error of
-    `write` or `sync` is ever retried, because the page cache lies after one (ATC'20, fsync)."""
+    """A persistent ordered map from bytes to bytes.
+
+    A failed write terminates the process or simulated node. Errors from `write` and `sync` are
+    never retried, because the page cache cannot be trusted after a failed fsync (ATC'20).
+    """
 
     @property
     def relief(self) -> "asyncio.Future[None] | None":
-        """None, as nearly always: `write` may go on. Otherwise the disk is far behind what was
-        written, which fills memory; whoever can wait does so until this resolves."""
+        """The backpressure signal, normally None.
+
+        It is a future while unwritten data is accumulating in memory. Writers that can wait should
+        do so until it resolves.
+        """
         ...
 
     def write(self, batch: Sequence[Write]) -> None:
-        """Apply atomically, in order; visible on return, *not* durable before `flush` returns."""
+        """Apply a batch atomically, in order. It is visible now, but durable only after `flush`."""
         ...
 
     def sync(self, batch: Sequence[Write]) -> "asyncio.Future[None]":
-        """Apply atomically and durably. Calls of one loop turn become one batch and one sync, in
-        call order, visible at the latest when the future resolves; futures resolve in call order.
+        """Apply a batch atomically and durably.
+
+        Calls in one event loop iteration share one batch and one fsync, in call order. A batch is
+        visible by the time its future resolves, and futures resolve in call order.
         """
         ...
 
     async def flush(self) -> None:
-        """Everything written before the call is durable when this returns (in its tables: the
-        write-ahead log of un-synced writes is never trusted)."""
+        """Make all earlier writes durable in tables. The WAL of unsynced writes is never
+        trusted.
+        """
         ...
 
     def snapshot(self) -> DiskSnapshot: ...
@@ -95,102 +105,107 @@ class Disk(Reader, Protocol):
 
 
 class Slot(Protocol):
-    """A small record replaced in place and synced; torn by a crash at worst (so use two)."""
+    """A small record that is overwritten in place and synced. A crash can tear it, so use two."""
 
     def read(self) -> bytes:
-        """What was last written, b"" if never; possibly torn: the caller checks its CRC."""
+        """Return the last record written, or b"". It may be torn, so the caller must check its
+        CRC.
+        """
         ...
 
     def write(self, record: bytes) -> "asyncio.Future[None]":
-        """Replace the record; durable when the future resolves."""
+        """Replace the record. It is durable when the future resolves."""
         ...
 
 
 class Outbox(Protocol):
-    """One way to a peer node: ordered while it lives, drops rather than blocks."""
+    """A channel to a peer node. It is ordered per connection, and drops instead of blocking."""
 
     def send(self, frame: bytes) -> bool:
-        """Queue a frame; False when it was dropped (no connection, or the queue is full)."""
+        """Queue a frame. Return False if it was dropped for lack of a connection or queue space."""
         ...
 
     async def drained(self) -> None:
-        """Return once the queue has room again, or the connection is lost."""
+        """Wait until the queue has capacity again or the connection is lost."""
         ...
 
 
 class Rows(Reader, Protocol):
-    """The rows of a state machine while entries are applied: what was put is read back at once."""
+    """A state machine's read/write view while it applies entries. Reads see earlier writes."""
 
     def put(self, key: bytes, value: bytes) -> None: ...
 
     def put_late(self, key: bytes, row: LateRow) -> None:
-        """As `put`, of the bytes that `row` will give."""
+        """Like `put`, with a value that is encoded lazily."""
         ...
 
     def delete(self, key: bytes) -> None: ...
 
     def writes(self) -> Sequence[LateWrite]:
-        """What was put and deleted, for one atomic batch."""
+        """Return the puts and deletes, to be stored as one atomic batch."""
         ...
 
 
 class StateMachine(Protocol):
-    """What a replica drives. Every method runs on the loop, at once, and never raises for what a
-    client sent; an exception stops the replica (a guess would split it from the others)."""
+    """The state machine interface that a replica drives.
+
+    Every method runs synchronously on the event loop and must not raise because of client input. An
+    exception stops the replica, because continuing could make it diverge from the others.
+    """
 
     def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
-        """Apply committed entries, of every kind, in order; each sees all before it in `rows`.
+        """Apply committed entries of all kinds in order. Each sees the earlier ones in `rows`.
 
-        Called once for each entry of the log in this life of the replica. The rows are stored
-        in one batch with the applied index right after it returns, before any future that it
-        resolved runs its callbacks.
+        Each entry is passed once per process lifetime. Immediately after the call, the writes are
+        stored in one batch with the applied index, before the callbacks of any future that it
+        resolved.
         """
         ...
 
     def reload(self, rows: Reader) -> None:
-        """Read the mirrors kept in memory anew: at start, and after a snapshot was installed."""
+        """Rebuild the in-memory state from `rows`, at startup and after a snapshot install."""
         ...
 
     def leadership_changed(self, leads: bool) -> None:
-        """This replica won the leadership of a term, or lost it."""
+        """Handle this replica gaining or losing leadership."""
         ...
 
     def snapshot_installed(self, index: Index) -> None:
-        """State jumped to `index` without the entries before it being applied here."""
+        """Handle a snapshot that advanced the state to `index` without applying the entries."""
         ...
 
     def stopped(self) -> None:
-        """The replica will apply nothing more."""
+        """Handle the replica stopping. No more entries will be applied."""
         ...
 
     def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
-        """Deletes of at most `rows_max` rows that no command will ever read; none: ()."""
+        """Return deletes for up to `rows_max` rows that no command will read again."""
         ...
 
 
 class Staging(Protocol):
-    """A snapshot on its way in."""
+    """An incoming snapshot that is being received."""
 
     def add(self, chunk: bytes) -> None:
-        """Take the next chunk; raises `BadChunk`."""
+        """Add the next chunk, or raise `BadChunk`."""
         ...
 
     async def install(self) -> None:
-        """Replace the state by the staged one, durably."""
+        """Durably replace the replica's state with the staged snapshot."""
         ...
 
     def abort(self) -> None: ...
 
 
 class Capture(Protocol):
-    """A snapshot on its way out: one consistent state, read in bounded chunks."""
+    """An outgoing snapshot: a consistent view of the state, read in size-limited chunks."""
 
     @property
     def meta(self) -> SnapshotMeta: ...
 
     @property
     def reader(self) -> Reader:
-        """Its rows, until it is closed."""
+        """The snapshot's rows, valid until `close`."""
         ...
 
     def chunks(self, bytes_max: int) -> Iterator[bytes]: ...
@@ -199,14 +214,14 @@ class Capture(Protocol):
 
 
 class StateStore(Protocol):
-    """The rows of one replica's state machine, and how far they have come."""
+    """The storage for one replica's state machine and its applied index."""
 
     @property
     def applied(self) -> EntryId: ...
 
     @property
     def relief(self) -> "asyncio.Future[None] | None":
-        """As the disk's."""
+        """The backpressure signal. See `Disk.relief`."""
         ...
 
     @property
@@ -217,11 +232,11 @@ class StateStore(Protocol):
     def commit(
         self, rows: Sequence[LateWrite], applied: EntryId, membership: Membership | None
     ) -> None:
-        """All in ONE batch; visible at once, durable after a flush."""
+        """Store all three in one atomic batch, visible now and durable after a flush."""
         ...
 
     async def flush(self) -> Index:
-        """Make what is applied now durable, and return its index."""
+        """Make the applied state durable and return its index."""
         ...
 
     def capture(self) -> Capture: ...

@@ -1,7 +1,9 @@
-"""The nouns of one Raft group: who, when, where in the log, and who votes.
+"""Basic Raft types: IDs, terms, log entries, roles and memberships.
 
-Indexes count from 1; 0 means "before the first entry". A range of indexes is `[lo, hi)`.
-Source of the terms: Raft (extended version), figure 2, and the dissertation, chapters 4 and 6.
+Log indexes start at 1, and 0 means "before the first entry". Index ranges are half-open, `[lo,
+hi)`.
+
+Source: Raft (extended version), figure 2, and the dissertation, chapters 4 and 6.
 """
 
 from enum import Enum, IntEnum
@@ -10,29 +12,31 @@ from typing import Final, NamedTuple, NewType
 Term = NewType("Term", int)
 Index = NewType("Index", int)
 GroupId = NewType("GroupId", int)
-"""The number that a configuration calls a group by; 0 is the shard controller."""
+"""A group's number in configurations (its gid). Group 0 is the shard controller."""
 GroupUuid = NewType("GroupUuid", bytes)
-"""16 random bytes drawn at the group's birth; a gid means one uuid for ever."""
+"""16 random bytes generated when a group is bootstrapped. Only recovery changes a gid's UUID."""
 ReplicaId = NewType("ReplicaId", int)
-"""A member of one group, from 1; 0 is nobody. Given by the entry that adds it and, once that is
-committed, never used again; before that the replica must not be created: the entry may be cut away,
-and then the id is given again."""
+"""A member's ID within its group, starting from 1. 0 is `NO_REPLICA`.
+
+The entry that adds a member assigns its ID, which is never reused once that entry is committed. The
+replica must not be created before then, because the entry could be truncated and the ID reassigned.
+"""
 NodeId = NewType("NodeId", str)
-"""A process that hosts replicas, such as `n1`."""
+"""The name of a process that hosts replicas, such as `n1`."""
 
 NO_REPLICA: Final = ReplicaId(0)
 
 
 class EntryId(NamedTuple):
-    """Where an entry stands. Two logs that share an `EntryId` share all before it (section 5.3)."""
+    """An entry's index and term. Logs that share one are identical up to it (section 5.3)."""
 
     index: Index  # type: ignore[assignment]  # hides tuple.index, which nobody calls
     term: Term
 
     def is_up_to_date_with(self, other: "EntryId") -> bool:
-        """Whether a log ending here may lead one ending at `other`: term first, then length.
+        """Return whether a log ending here is at least as up to date as one ending at `other`.
 
-        Source: Raft (extended), section 5.4.1.
+        Terms are compared first, then indexes. Source: Raft (extended), section 5.4.1.
         """
         return (self.term, self.index) >= (other.term, other.index)
 
@@ -41,16 +45,15 @@ ZERO: Final = EntryId(Index(0), Term(0))
 
 
 class EntryKind(IntEnum):
-    """What an entry's bytes are. The numbers are stored on disk."""
+    """The type of an entry's data. The values are stored on disk."""
 
-    EMPTY = 0  # a new leader's first entry; commits what earlier terms left behind
+    EMPTY = 0  # a new leader's no-op entry, which commits entries from earlier terms
     COMMAND = 1  # for the state machine
-    MEMBERSHIP = 2  # an encoded `Membership`; in force from the moment it is appended
+    MEMBERSHIP = 2  # an encoded `Membership`, which takes effect when appended
 
 
 class Entry(NamedTuple):
-    """One entry of the log. `data` is encoded once, where it is proposed, and never decoded by
-    a follower that stores it."""
+    """A log entry. The proposer encodes `data` once, and followers store it without decoding."""
 
     index: Index  # type: ignore[assignment]  # hides tuple.index, which nobody calls
     term: Term
@@ -59,18 +62,18 @@ class Entry(NamedTuple):
 
     @property
     def id(self) -> EntryId:
-        return tuple.__new__(EntryId, self[:2])  # half of what its own constructor takes
+        return tuple.__new__(EntryId, self[:2])  # twice as fast as the constructor
 
 
 class HardState(NamedTuple):
-    """What a replica must never forget (figure 2, persistent state)."""
+    """The term and vote, which must survive a crash (figure 2, persistent state)."""
 
     term: Term = Term(0)
     vote: ReplicaId = NO_REPLICA
 
 
 class Role(Enum):
-    """A replica's part in its term. A learner is a follower that the membership does not count."""
+    """A replica's role in its current term. A learner is a follower that is not a voter."""
 
     FOLLOWER = "follower"
     PRE_CANDIDATE = "pre-candidate"
@@ -79,32 +82,33 @@ class Role(Enum):
 
 
 class Member(NamedTuple):
-    """A replica as its group knows it. Node and address say where it runs today."""
+    """A member of a group, with the node and address where it currently runs."""
 
     id: ReplicaId
     node: NodeId
-    address: str  # where the node's peers dial it: host:port, or a name in the simulator
+    address: str  # the node's peer address: host:port, or a name in the simulator
 
 
 class Membership(NamedTuple):
-    """Who belongs to a group. Frozen; each tuple is sorted by replica id.
+    """The members of a group (the paper's "configuration"). Each tuple is sorted by replica ID.
 
-    While `outgoing` is not empty the group is in joint consensus: a decision needs a majority of
-    `voters` *and* a majority of `outgoing`. `promote` and `leaving` carry an operator's wish
-    through the log, so that a new leader carries it on. Source: Raft (extended), section 6;
-    dissertation, sections 4.2.1 and 4.3.
+    While `outgoing` is not empty, the group is in joint consensus, and a decision needs a majority
+    of `voters` *and* a majority of `outgoing`. `promote` and `leaving` record the requested change
+    in the log, so that a new leader can complete it.
+
+    Source: Raft (extended), section 6; dissertation, sections 4.2.1 and 4.3.
     """
 
     voters: tuple[Member, ...] = ()
-    outgoing: tuple[Member, ...] = ()  # the voters before the change; () outside a change
-    learners: tuple[Member, ...] = ()  # receive the log, count nowhere
+    outgoing: tuple[Member, ...] = ()  # the old voters during joint consensus
+    learners: tuple[Member, ...] = ()  # receive the log but count toward no quorum
     promote: tuple[ReplicaId, ...] = ()  # learners that become voters once they have caught up
     leaving: tuple[ReplicaId, ...] = ()  # voters that leave in the same joint change
-    next_id: ReplicaId = ReplicaId(1)  # the id that the next added replica gets; it never falls
+    next_id: ReplicaId = ReplicaId(1)  # the ID for the next added replica; never decreases
 
 
 class SnapshotMeta(NamedTuple):
-    """What a snapshot stands for: everything up to `last`, and who the members were there."""
+    """A snapshot's last included entry and the membership at that entry."""
 
     last: EntryId = ZERO
     membership: Membership = Membership()

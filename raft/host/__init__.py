@@ -1,2 +1,1 @@
-"""Carries out what the core decides: saves, sends, applies; and runs all groups of a node
-together."""
+"""The Raft driver: persists, sends and applies the core's output for all groups on a node."""

@@ -1,4 +1,4 @@
-"""Work that goes on beside everything else, and that nobody awaits."""
+"""Background tasks whose failures are reported even though no caller awaits them."""
 
 import asyncio
 import contextlib
@@ -13,14 +13,14 @@ PAUSE_SECONDS_MAX: Final = 60.0
 
 
 def start_background_task(work: Work, without_it: str) -> "asyncio.Task[None]":
-    """Start it in a task of its own; whoever does keeps the task, and cancels it at the end.
+    """Run `work` in a new task. The caller must keep the task and cancel it at shutdown.
 
-    A task that fails keeps its exception for whoever looks at it, and nobody ever looks at these:
-    a node would go on without a word, and without what the chore did. So the loop is told at once,
-    as of any exception that nobody caught: it is logged, and a simulated run fails by it.
+    A failed task only stores its exception, so the node would silently continue without it. The
+    exception is therefore passed to the event loop's exception handler immediately, which logs it
+    and fails a simulated run.
 
     Args:
-        without_it: What does not happen any more if it fails, for people.
+        without_it: The message to report on failure. It should say what no longer happens.
     """
     task = asyncio.get_running_loop().create_task(work)
     task.add_done_callback(partial(_tell, without_it))
@@ -28,17 +28,19 @@ def start_background_task(work: Work, without_it: str) -> "asyncio.Task[None]":
 
 
 def start_supervised_task(begin: Callable[[], Work], without_it: str) -> "asyncio.Task[None]":
-    """The same for what goes on for as long as the node runs: it is begun anew after a failure, and
-    a while. One look that goes wrong must not be the last one: a log that is never cut again fills
-    the disk days later."""
+    """Start a long-running background task that restarts with backoff after a failure.
+
+    A single error must not end a periodic job. For example, a log that is never compacted again
+    would fill the disk days later.
+    """
     work = _kept_up(begin, without_it)
-    with contextlib.suppress(AttributeError):  # a compiled one keeps its name
+    with contextlib.suppress(AttributeError):  # a compiled coroutine cannot be renamed
         setattr(work, "__qualname__", begin.__qualname__)  # noqa: B010  (no coroutine's type has it)
     return start_background_task(work, without_it)
 
 
 async def cancel_and_wait(*tasks: "asyncio.Task[Any] | None") -> None:
-    """Cancel them, and return when they are over. None: one that never began."""
+    """Cancel the tasks and wait for them to finish. None values are ignored."""
     begun = [task for task in tasks if task is not None]
     for task in begun:
         task.cancel()
@@ -49,14 +51,17 @@ async def _kept_up(begin: Callable[[], Work], without_it: str) -> None:
     pause = PAUSE_SECONDS
     while (error := await _failure(begin())) is not None:
         message = f"{without_it}; retrying in {pause:g} s"
-        # Without the task: Python 3.12 would enter its context, in which this runs already.
+        # Omit the task. Python 3.12 would try to enter its context, which is already active.
         asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})
         await asyncio.sleep(pause)
         pause = min(2 * pause, PAUSE_SECONDS_MAX)
 
 
 async def _failure(work: Work) -> Exception | None:
-    """How it ended: nobody may wait inside an `except` (tests/test_compiled.py)."""
+    """Run `work` and return its exception, or None.
+
+    This lets the caller avoid awaiting inside `except`, which `tests/test_compiled.py` forbids.
+    """
     try:
         await work
     except Exception as error:

@@ -1,8 +1,8 @@
-"""When the replicas of a node want to be woken: one queue for all, and one timer.
+"""A priority queue of replica deadlines, so that a node needs only one timer.
 
-A follower's deadline moves back with each heartbeat, and nearly always only back. So a replica is
-looked at again when the deadline that was *noted* of it comes, not each time that it moves: a
-hundred followers of live leaders cost a look a second each, and not a thousand.
+Every heartbeat postpones a follower's deadline, and deadlines rarely move earlier. The queue is
+therefore updated lazily: a replica is checked when its *recorded* deadline arrives, not whenever
+the deadline changes. A follower with a live leader costs about one check per second instead of ten.
 """
 
 from collections.abc import Iterator
@@ -15,31 +15,30 @@ Sleeper = TypeVar("Sleeper")
 
 
 class Deadlines(Generic[Sleeper]):
-    """A deadline of each sleeper, at or before its real one."""
+    """One recorded deadline per sleeper, at or before its actual deadline."""
 
     def __init__(self) -> None:
         self._noted: dict[Sleeper, float] = {}
-        self._queue: list[tuple[float, int, Sleeper]] = []  # some are overtaken by earlier ones
-        self._numbers = count()  # equal deadlines come in the order in which they were noted
+        self._queue: list[tuple[float, int, Sleeper]] = []  # may contain superseded items
+        self._numbers = count()  # breaks ties in insertion order
 
     @property
     def first(self) -> float:
-        """When to look next; infinite when never."""
+        """The earliest deadline in the queue, or infinity if it is empty."""
         return self._queue[0][0] if self._queue else NEVER
 
     def covers(self, sleeper: Sleeper, deadline: float) -> bool:
-        """Whether it is looked at by then anyway."""
+        """Return whether `sleeper` is already due at or before `deadline`."""
         return self._noted.get(sleeper, NEVER) <= deadline
 
     def note(self, sleeper: Sleeper, deadline: float) -> None:
-        """`sleeper` wants to be woken then. A later time than is noted already changes nothing: it
-        is looked at when that one comes."""
+        """Record a deadline for `sleeper`, unless an earlier one is already recorded."""
         if deadline < self._noted.get(sleeper, NEVER):
             self._noted[sleeper] = deadline
             heappush(self._queue, (deadline, next(self._numbers), sleeper))
 
     def take(self, now: float) -> Iterator[Sleeper]:
-        """Each sleeper whose noted deadline has come, once; nothing is noted of it any more."""
+        """Remove and yield each sleeper whose recorded deadline has arrived."""
         while self._queue and self._queue[0][0] <= now:
             deadline, _, sleeper = heappop(self._queue)
             if self._noted.get(sleeper) == deadline:

@@ -1,4 +1,4 @@
-"""What travels between two replicas of one group."""
+"""The envelope that addresses a message to a group."""
 
 from typing import NamedTuple
 
@@ -9,7 +9,7 @@ from raft.types import GroupId, GroupUuid
 
 
 class Envelope(NamedTuple):
-    """Something one replica says to another of its group."""
+    """A message or snapshot chunk between two replicas, with the identity of their group."""
 
     gid: GroupId
     uuid: GroupUuid

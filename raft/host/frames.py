@@ -1,16 +1,19 @@
-"""Frames between nodes: who sends, then the parcels of all groups. A checksum, and msgpack arrays:
+"""The wire format of frames, which batch the messages of all groups between two nodes.
 
-    CRC-32 of what follows, 4 bytes, big-endian
-    [format, cluster id, sender's node id, sender's address, whether its disk has room,
+A frame is a checksum followed by a msgpack array that identifies the sender and lists the envelopes
+(parcels):
+
+    CRC-32 of the rest, 4 bytes, big-endian
+    [format, cluster ID, sender's node ID, sender's address, whether its disk has free space,
      [[gid, uuid, kind, content], ...]]
 
-A message with traced entries has a fifth field, `[[index, traceparent], ...]`
-(`raft/host/tracing.py`).
+An envelope with traced entries has a fifth field, `[[index, traceparent], ...]` (see
+`raft/host/tracing.py`).
 
-TCP's own checksum is weak, and much of what damages bytes sits behind it (a proxy, a bad memory): a
-flipped bit in a term or an index is a lie that no other check would notice. A damaged frame, one
-of another cluster, another format or of a shape that does not fit raises `BadMessage`: the receiver
-counts it and drops it, as if it were lost. Nothing here is ever unpickled.
+TCP's checksum is weak and does not cover corruption in a proxy or in memory, and no other check
+would detect a flipped bit in a term or an index. A frame that is corrupt or malformed, or has
+another cluster ID or format, raises `BadMessage`. The receiver drops it like a lost message and
+counts it, using the error's text as a metric label value. Frames are never unpickled.
 """
 
 from collections.abc import Callable
@@ -42,29 +45,31 @@ NUMBER_MAX: Final = 2**63 - 1
 
 
 class Frame(NamedTuple):
-    """What one channel frame said."""
+    """A decoded frame."""
 
     node: NodeId
     address: str
     parcels: list[Envelope]
     roomy: bool = True
-    """Whether the sender's disk has room for what clients write."""
+    """Whether the sender's disk has free space for client writes."""
 
 
 class FrameCodec:
-    """Packs and unpacks the frames of one node.
+    """Encodes and decodes frames for one node.
 
     Args:
-        cluster: The cluster's id, 16 bytes; frames of any other are refused.
-        node: This node's id.
-        address: Where this node's peers dial it.
+        cluster: The 16-byte cluster ID. Frames from other clusters are rejected.
+        node: This node's ID.
+        address: This node's peer address.
     """
 
     def __init__(self, cluster: bytes, node: NodeId, address: str) -> None:
         self._cluster, self._node, self._address = cluster, node, address
         self._packer = msgpack.Packer(use_bin_type=True)
         self.roomy: Callable[[], bool] = lambda: True
-        """Whether this node's disk has room for what clients write: each frame says so."""
+        """Returns whether this node's disk has free space for client writes. Sent in every
+        frame.
+        """
         self.frames_packed = self.parcels_packed = 0
 
     def pack(self, parcels: list[Envelope]) -> bytes:
@@ -80,9 +85,9 @@ class FrameCodec:
         """Decode a frame.
 
         Raises:
-            BadMessage: the frame is damaged, malformed, of another format or another cluster.
+            BadMessage: The frame is corrupt or malformed, or has another format or cluster ID.
         """
-        short = len(data) <= COPIED_BYTES_MAX  # then a copy costs less than a view
+        short = len(data) <= COPIED_BYTES_MAX  # for short frames, a copy is faster than a view
         packed = (data if short else memoryview(data))[CHECKSUM_BYTES:]
         if crc32(packed).to_bytes(CHECKSUM_BYTES, "big") != data[:CHECKSUM_BYTES]:
             raise BadMessage(DAMAGED)
@@ -126,7 +131,7 @@ def _decode(item: Any) -> Envelope:
     if kind == MESSAGE:
         if size == 4 and type(fields) is list and len(fields) == BEAT_FIELDS:
             beat = decode_beat(fields)
-            if beat is not None:  # as nearly always
+            if beat is not None:  # the common case
                 return tuple.__new__(Envelope, (gid, uuid, beat, ()))
         traces = _decode_traces(item[4]) if size == 5 else ()
         return tuple.__new__(Envelope, (gid, uuid, decode_message(fields), traces))

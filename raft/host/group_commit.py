@@ -1,15 +1,15 @@
-"""Decides how long a leader holds commands so that they share a log entry. Pure.
+"""The group commit policy: how long a leader holds commands so that they share a log entry.
 
 An entry costs a message and an fsync on every node, however few commands it holds. Two rules let
 independent clients share that cost. Neither applies while only one client is writing:
 
 1. While an entry of this leader is in flight, new requests wait for it to be applied.
-2. After that, they also wait briefly for the clients that the entry has just answered. Clients that
-   write in a loop would otherwise form two groups that take turns, and each write would wait for
-   two rounds. Linux's jbd2 journal delays its commits for the same reason.
+2. After that, they also wait briefly for the next requests of the clients that were just answered.
+   Clients that write in a loop would otherwise form two alternating batches, and each write would
+   wait for two rounds. Linux's jbd2 journal delays its commits for the same reason.
 
-The second rule only adds latency if those clients do not come back at once. Such a wait is a
-*miss*. Frequent misses suspend the rule, which is then only retried now and then.
+The second rule only adds latency if those clients do not return immediately. Such a wait is a
+*miss*. Frequent misses suspend the rule, which is then retried only occasionally.
 
 The policy affects only the time of a proposal, never its order or its outcome.
 """
@@ -18,13 +18,15 @@ from math import inf
 from typing import Final
 
 HOLD_SECONDS: Final = 0.01
-"""The longest wait under either rule. A round that takes longer, for example between regions,
-overlaps with the next one, and the second rule is then not used."""
+"""The maximum wait under either rule. A round that takes longer, for example between regions,
+overlaps with the next one, and the second rule is then not used.
+"""
 RETURN_ROUNDS: Final = 3
-"""Answered clients are awaited for at most the duration of this many replication rounds."""
+"""Maximum wait for answered clients to return, in replication rounds."""
 RETURN_SHARE: Final = 0.8
-"""A wait is a miss if fewer than this share of the answered clients came back. Unrelated arrivals
-at a steady rate reach only `RETURN_ROUNDS / (RETURN_ROUNDS + 1)`."""
+"""A wait is a miss if less than this fraction of the answered clients returned. Unrelated arrivals
+at a steady rate reach only `RETURN_ROUNDS / (RETURN_ROUNDS + 1)`.
+"""
 MISS_PENALTY: Final = 8
 """A miss adds this to the penalty. A successful wait subtracts 1."""
 PENALTY_TOLERATED: Final = 32
@@ -33,11 +35,11 @@ PENALTY_MAX: Final = 512
 
 
 class GroupCommit:
-    """The policy's state for one leader. Times are in loop seconds.
+    """The policy's state for one leader. Times are event loop times, in seconds.
 
     Attributes:
-        expected: How many queued requests end the wait while no entry is in flight.
-        deadline: When queued requests are proposed at the latest.
+        expected: The number of queued requests that ends the wait while no entry is in flight.
+        deadline: The latest time at which queued requests are proposed.
     """
 
     def __init__(self) -> None:
@@ -50,16 +52,16 @@ class GroupCommit:
         self._rounds_off = 0
 
     def proposed(self, now: float) -> None:
-        """Note that an entry was appended to the log."""
+        """Record that an entry was appended to the log."""
         self._proposed_at = now
         self.deadline = now + HOLD_SECONDS
 
     def applied(self, now: float, answered: int, queued: int) -> None:
-        """Note that the last entry in flight was applied, and start to wait for its clients.
+        """Record that the last in-flight entry was applied, and start waiting for its clients.
 
         Args:
-            answered: How many requests the entry held.
-            queued: How many requests arrived while it was in flight.
+            answered: The number of requests in the entry.
+            queued: The number of requests that arrived while it was in flight.
         """
         seconds = now - self._proposed_at
         if seconds >= HOLD_SECONDS:
@@ -73,7 +75,7 @@ class GroupCommit:
             self.deadline = now + min(RETURN_ROUNDS * self._round_seconds, HOLD_SECONDS)
 
     def closed(self, queued: int) -> None:
-        """Note that a batch of `queued` requests is being proposed."""
+        """Record that a batch of `queued` requests is being proposed."""
         if not self.expected:
             return
         self.expected = 0

@@ -1,8 +1,10 @@
-"""All replicas of one node: one timer, one log, one outbox a peer node.
+"""The multi-Raft host, which runs all replicas on a node.
 
-A *turn* of the loop serves every replica that something happened to: their saves become one batch
-and one sync, their messages one frame a peer. Heartbeats of all groups fall on one grid of time
-(`raft/core/leader.py`), so an idle node wakes ten times a second however many groups it hosts.
+The replicas share one timer, one log store and one outbox per peer node. A *turn* is one event loop
+callback that processes every replica with pending work. Their saves become one batch with one
+fsync, and their messages become one frame per peer. The heartbeats of all groups are aligned in
+time (see `raft/core/leader.py`), so an idle node wakes ten times per second however many groups it
+hosts.
 """
 
 import asyncio
@@ -52,59 +54,72 @@ log = logging.getLogger("raft.host")
 
 GARBAGE_ROWS_MAX: Final = 1_000
 REASONS_MAX: Final = 64
-"""Frames that were not taken are counted by reason; past this many reasons the rest is counted
-together, as malformed."""
+"""Maximum number of distinct reasons for which dropped frames are counted. Beyond it, undecodable
+frames are counted as "malformed".
+"""
 ANOTHERS_NAME: Final = "said in another node's name"
 BEHIND_SECONDS_MAX: Final = 5.0
-"""When the data disk has been too far behind to apply anything for this long, the node gives its
-leaderships away."""
+"""The node transfers its leaderships if backpressure from the data disk has blocked all applies for
+this long.
+"""
 HOUSEKEEPING_SECONDS: Final = 0.5
 CLEANING_SECONDS: Final = 0.05
-"""After this long no further slice of garbage is deleted until the next housekeeping ..."""
+"""Maximum time spent on garbage collection per housekeeping pass."""
 SLICES_MAX: Final = 20
-"""... nor after this many."""
+"""Maximum number of garbage collection batches per housekeeping pass."""
 STREAM_DOUBLINGS_MAX: Final = 6
-"""Each snapshot stream that is given up doubles what the log may hold behind the next one, this
-many times at most."""
+"""Each aborted snapshot stream doubles the log retention limit for the next one, up to this many
+times.
+"""
 LARGE_TIMES: Final = 8
-"""A log of large entries may hold so many times as much. They lie in files, which the data shares
-(`raft/disk/large_values.py`): so they take room only where a key was written again. And a follower
-that was away for some seconds, while a file was written, would need a snapshot of everything."""
+"""Factor by which a log of large entries may exceed the size limit.
+
+Large entries are stored in files that the data database shares (`raft/disk/large_values.py`), so
+they use extra space only if a key was overwritten. Without this allowance, a follower that is
+unavailable for a few seconds during a file upload would need a full snapshot.
+"""
 WORTH: Final = 4
-"""A log is cut only where that removes at least one part in `WORTH` of what it may hold."""
+"""A log is compacted only if that removes at least `1 / WORTH` of its limit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompactionConfig:
-    """When a group's log is cut. Past either bound the data is flushed and the prefix dropped, if
-    that removes enough (`WORTH`): each flush writes tables that LevelDB has to merge again."""
+    """Thresholds for Raft log compaction.
+
+    When a log exceeds either limit, the host flushes the data database and discards the log's
+    prefix. It does so only if enough can be discarded (`WORTH`), because each flush writes tables
+    that LevelDB must later compact.
+    """
 
     log_bytes_max: int = 32 * 1024 * 1024
     log_entries_max: int = 100_000
     keep_entries: int = 2_000
-    """Entries kept at the log's end, so that a slow follower needs no snapshot; but no more of them
-    than fit in half of `log_bytes_max`."""
+    """Number of trailing entries to keep so that a slow follower needs no snapshot. They are also
+    limited to half of `log_bytes_max`.
+    """
     snapshot_log_bytes_max: int = 1024 * 1024 * 1024
-    """What the log may hold behind a snapshot on its way out, whose follower will need it from
-    there. Past it the stream is given up and a new one begun, with twice the bound while the disk
-    has room: a follower that takes snapshots more slowly than its group writes must not fill its
-    leader's disk."""
+    """Limit on the log retained after an outgoing snapshot, which the follower needs to catch up.
+
+    If it is exceeded, the stream is aborted and restarted, with twice the limit if the disk has
+    free space. This keeps a follower that receives snapshots more slowly than the group writes from
+    filling the leader's disk.
+    """
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class Host:
-    """The replicas that this node holds, and what they share.
+    """The replicas on one node and the resources that they share.
 
     Args:
-        node: This node's id.
-        address: Where peers dial this node; it goes into the memberships of groups born here.
-        log_store: Every group's log.
-        data_disk: Every group's state-machine rows.
-        courier: Takes what replicas say to other nodes.
-        codec: Unpacks frames from other nodes.
-        config: The one Raft configuration of all groups.
-        rng: The source of election time-outs.
-        boot: A number that no earlier life of this node used.
+        node: This node's ID.
+        address: This node's peer address, recorded in the memberships of groups bootstrapped here.
+        log_store: Stores the Raft logs of all groups.
+        data_disk: Stores the state machine data of all groups.
+        courier: Sends messages to other nodes.
+        codec: Decodes frames from other nodes.
+        config: The Raft configuration of all groups.
+        rng: The RNG for election timeouts.
+        boot: A number that is unique to this process among all starts of the node.
     """
 
     def __init__(
@@ -124,8 +139,8 @@ class Host:
         self.node, self.address = node, address
         self.replicas: dict[GroupId, Replica] = {}
         self.entry_memory: Final = EntryCache(config.cache_bytes_max)
-        """What the logs of all replicas keep of their entries in memory."""
-        self.dropped: Counter[str] = Counter()  # parcels and frames not taken, by reason
+        """The entry cache shared by the logs of all replicas."""
+        self.dropped: Counter[str] = Counter()  # dropped envelopes and frames, by reason
         self._places: dict[GroupId, tuple[Membership, dict[ReplicaId, NodeId]]] = {}
         self._log_store = log_store
         self._data_disk = data_disk
@@ -137,25 +152,24 @@ class Host:
         self._patience = SharedElectionTimeout(Random(rng.random()))
         self._boot = boot
         self._loop = asyncio.get_running_loop()
-        self._due: dict[Replica, None] = {}  # an ordered set: who gets a turn
+        self._due: dict[Replica, None] = {}  # ordered set of replicas with pending work
         self._turn_scheduled = False
-        self._applying: dict[Replica, None] = {}  # an ordered set: who has entries to apply
+        self._applying: dict[Replica, None] = {}  # ordered set of replicas with entries to apply
         self._apply_scheduled = False
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = NEVER  # uvloop gives a due timer no `when`
+        self._timer_at = NEVER  # uvloop's handle for a timer that is already due has no `when`
         self._deadlines: Deadlines[Replica] = Deadlines()
         self._closed = False
-        self._dropping: dict[GroupId, None] = {}  # not yet durably
-        self._cramped: dict[NodeId, None] = {}  # nodes that said last that their disks are full
-        self._orphans = True  # rows of dropped replicas may lie on the data disk
+        self._dropping: dict[GroupId, None] = {}  # drops that are not yet durable
+        self._cramped: dict[NodeId, None] = {}  # nodes that last reported a full disk
+        self._orphans = True  # whether the data disk may hold data of dropped replicas
         self._sweep = OrphanSweep(data_disk)
         self._housekeeper = start_supervised_task(
             self._keep_house, "log compaction failed, so the Raft logs on this node keep growing"
         )
 
     def messages_dropped(self) -> "Counter[str]":
-        """What came from other nodes and was not taken, by reason: by this host, and by the cores
-        of its replicas, which take nothing that no correct peer sends."""
+        """Return the number of incoming messages that the host or a core dropped, by reason."""
         counts = Counter(self.dropped)
         for replica in self.replicas.values():
             counts.update(replica.core.dropped)
@@ -164,39 +178,42 @@ class Host:
     # Replicas
 
     def records(self) -> list[ReplicaRecord]:
-        """The replicas on this node's disk, started or not."""
+        """Return the replicas stored on this node, whether or not they are running."""
         return self._log_store.replicas()
 
     def record(self, gid: GroupId) -> ReplicaRecord | None:
-        """A group's replica on this node's disk, started or not."""
+        """Return the group's replica stored on this node, running or not, or None."""
         return self._log_store.find(gid)
 
     @property
     def boot(self) -> int:
-        """A number that no earlier life of this node on this directory used."""
+        """A number that is unique to this process among all starts from this data directory."""
         return self._boot
 
     def log_bytes(self, gid: GroupId) -> int:
-        """What a group's log holds here, in bytes; framing not counted."""
+        """Return the size of a group's log on this node, excluding record framing."""
         return self._log_store.bytes(gid)
 
     @property
     def frames_sent(self) -> int:
-        """Frames made for other nodes so far; one holds the messages of many groups."""
+        """The number of frames encoded for other nodes. Each can hold messages of many groups."""
         return self._codec.frames_packed
 
     @property
     def messages_sent(self) -> int:
-        """What these frames held."""
+        """The total number of messages in the frames counted by `frames_sent`."""
         return self._codec.parcels_packed
 
     async def put_up_sign(self, flags: int = 0) -> None:
-        """See `LogStore.put_up_sign`."""
+        """Raise the data directory's format marker. See `LogStore.put_up_sign`."""
         await self._log_store.put_up_sign(flags=flags)
 
     async def found_group(self, gid: GroupId, uuid: GroupUuid, incarnation: int) -> ReplicaRecord:
-        """Give birth to a group: one voter, this node. The explicit, synced command that draws
-        `uuid` is the caller's; every other member comes in through the group's own log."""
+        """Bootstrap a group with this node as its only voter.
+
+        The caller must have generated and persisted `uuid` in response to an explicit command. All
+        other members join through the group's own log.
+        """
         founder = Member(ReplicaId(1), self.node, self.address)
         membership = Membership(voters=(founder,), next_id=ReplicaId(2))
         record = ReplicaRecord(gid, uuid, founder.id, incarnation)
@@ -204,13 +221,13 @@ class Host:
         return record
 
     async def create_replica(self, record: ReplicaRecord) -> None:
-        """Create a blank replica, to be filled by its group's leader. Never done by a message."""
+        """Create an empty replica for the group's leader to fill. Messages never trigger this."""
         await self._log_store.create_replica(record, SnapshotMeta())
 
     async def drop_replica(self, gid: GroupId) -> None:
-        """Delete this node's replica of a group; a tombstone keeps its id from coming back.
+        """Delete this node's replica of a group, leaving a tombstone so its ID is not reused.
 
-        Its rows go in slices, by housekeeping; a crash in between is noticed by the next life.
+        Housekeeping deletes its data in batches, and resumes after a restart.
         """
         replica = self.replicas.pop(gid, None)
         if replica is not None:
@@ -219,19 +236,22 @@ class Host:
         self._dropping[gid] = None
         dropped = self._log_store.drop_replica(gid)
         dropped.add_done_callback(partial(self._dropped, gid))
-        await asyncio.shield(dropped)  # a caller that gives up takes nothing back
+        await asyncio.shield(dropped)  # cancelling the caller must not cancel the drop
 
     def _dropped(self, gid: GroupId, dropped: "asyncio.Future[None]") -> None:
-        """It is durable that the replica is gone. Its rows go only now: a crash that kept their
-        deletion and lost the drop would leave a log without the state that it builds on."""
+        """Start deleting a replica's data, now that the drop is durable.
+
+        If deletion started earlier, a crash could persist it but lose the drop, leaving a log
+        without the state that it builds on.
+        """
         self._dropping.pop(gid, None)
         self._orphans, self._sweep = True, OrphanSweep(self._data_disk)
 
     async def rebirth(self, gid: GroupId, uuid: GroupUuid) -> ReplicaRecord:
-        """Make this node's replica the only voter of a group born from it, under `uuid`.
+        """Make this node's replica the only voter of a recovered group with a new `uuid`.
 
-        The replica must have been asked first whether it may (`shardkv/recovery/service.py`). It is
-        stopped here; `start_replica` starts it again as what it is now.
+        The caller must first check that the replica is eligible (`shardkv/recovery/service.py`).
+        The replica is stopped, and `start_replica` restarts it with its new identity.
         """
         replica = self.replicas.pop(gid)
         replica.stop("it is being re-created by recovery")
@@ -246,13 +266,13 @@ class Host:
     async def start_replica(
         self, gid: GroupId, machine: StateMachine, tracer: EntryTracer | None = None
     ) -> Replica:
-        """Load a replica from disk, check it, and let it take part.
+        """Load a replica from disk, validate it and start it.
 
         Args:
-            tracer: Follows single entries; None: nobody does.
+            tracer: Traces individual entries, or None to disable tracing.
 
         Raises:
-            DataUnusable: the log or the data is damaged, or they do not belong together.
+            DataUnusable: The log or the data is corrupt, or they do not belong together.
         """
         data = ReplicaData(self._data_disk, gid)
         await reconcile(self._log_store, data, gid)
@@ -295,20 +315,20 @@ class Host:
     def _reader(self, gid: GroupId) -> Callable[[Index, Index, int], Sequence[Entry]]:
         return lambda lo, hi, bytes_max: self._log_store.read(gid, lo, hi, bytes_max)
 
-    # What comes in
+    # Incoming messages
 
     def receive(self, data: bytes, speaker: str = "") -> None:
-        """Take a frame from a peer node; what does not fit is counted by reason and dropped.
+        """Process a frame from a peer node. Invalid input is dropped and counted by reason.
 
         Args:
-            speaker: The node that the sender was shown to be; "" if nobody has looked. It speaks
-                for itself alone, whatever the frame says: a vote or an acknowledgement in the name
-                of another node would count as that one's.
+            speaker: The sender's authenticated node ID, or "" if it was not authenticated. Messages
+                that claim to be from another node are dropped, because a forged vote or
+                acknowledgment would count toward a quorum.
         """
         try:
             frame = self._codec.unpack(data)
         except BadMessage as error:
-            reason = str(error)  # it may quote what a stranger sent
+            reason = str(error)  # may quote untrusted input
             self.dropped[reason if len(self.dropped) < REASONS_MAX else "malformed"] += 1
             return
         if speaker and frame.node != speaker:
@@ -325,16 +345,16 @@ class Host:
                 self.deliver(parcel, frame.address)
 
     def _is_of(self, parcel: Envelope, node: str) -> bool:
-        """Whether a parcel may come from a replica on this node.
+        """Return whether the message's source replica could be on `node`.
 
-        Only what is committed says where a replica is: an id in an entry that is cut away later may
-        be given to another node. A replica that is not known here yet may be anywhere: it came
-        while this one was away, and may lead its group by now.
+        Only the committed membership is trusted, because an ID in an entry that is later truncated
+        can be reassigned to another node. An unknown replica is accepted from any node. It may have
+        joined while this replica was unavailable, and may be the leader by now.
         """
         gid, uuid, content, _ = parcel
         replica = self.replicas.get(gid)
         if replica is None or replica.uuid != uuid:
-            return True  # nobody will listen
+            return True  # `deliver` will drop it
         membership = replica.core.log.membership_at(replica.core.commit)
         known = self._places.get(gid)
         if known is None or known[0] is not membership:
@@ -343,7 +363,7 @@ class Host:
         return known[1].get(content.source, node) == node
 
     def deliver(self, parcel: Envelope, address: str) -> None:
-        """Hand a parcel to its replica, if it is for one of ours. A message creates nothing."""
+        """Pass an envelope to its local replica, or drop it. A message never creates a replica."""
         gid, uuid, content, traces = parcel
         replica = self.replicas.get(gid)
         if replica is None:
@@ -358,21 +378,22 @@ class Host:
         for replica in self.replicas.values():
             replica.peer_down(address)
 
-    # Room on the disks
+    # Free disk space
 
     def watch_disk(self, roomy: Callable[[], bool]) -> None:
-        """Tell the other nodes, in every frame, whether this one has room for clients' writes."""
+        """Set the check for free disk space, whose result is sent to peers in every frame."""
         self._codec.roomy = roomy
 
     def has_room(self, gid: GroupId) -> bool:
-        """Whether a majority of a group's voters answer, and have room for what clients write, as
-        far as their nodes said last.
+        """Return whether a quorum of the group's voters is responsive and has free disk space.
 
-        What is committed needs a majority's disks, and a full one ends its node: a leader with room
-        of its own would write its followers' disks full, one after the other, until the group has
-        no majority. Each frame says it anew, so a late or lost one means nothing for long; who was
-        never heard is taken to have room. A dead voter's room is of no use: with one of three dead
-        and one full, each write would need the full one.
+        A commit needs the disks of a quorum, and a node exits when its disk is full. A leader that
+        checked only its own disk would fill its followers' disks one by one until the group lost
+        its quorum. Unresponsive voters do not count: with one of three voters dead and one full,
+        every write would need the full one.
+
+        Every frame reports the sender's state, so a delayed or lost frame is soon corrected. A node
+        that has never sent one is assumed to have space.
         """
         if not self._cramped and self._codec.roomy():
             return True
@@ -388,11 +409,11 @@ class Host:
             lambda voter: voter not in cramped and core.hears(voter, now)
         )
 
-    # Turns and time
+    # Turns and timers
 
     def _wake(self, replica: Replica) -> None:
         self._due[replica] = None
-        if not self._turn_scheduled:  # of all calls the most frequent one
+        if not self._turn_scheduled:  # checked inline because this is the hottest call
             self._schedule_turn()
 
     def _schedule_turn(self) -> None:
@@ -418,9 +439,12 @@ class Host:
         self._schedule_apply()
 
     def _schedule_apply(self) -> None:
-        """Apply later in this turn of the loop: what was said to peers is handed to their
-        connections first, and what came in meanwhile is looked at between two slices. While the
-        disk is far behind, nothing is applied, and the loop does all else."""
+        """Schedule committed entries to be applied in a later callback.
+
+        This lets outgoing messages reach their connections first, and lets incoming ones be
+        processed between batches. While the data disk exerts backpressure, nothing is applied, but
+        all other work continues.
+        """
         if self._applying and not self._apply_scheduled:
             self._apply_scheduled = True
             relief = self._data_disk.relief
@@ -432,7 +456,10 @@ class Host:
                 self._loop.call_later(BEHIND_SECONDS_MAX, self._still_behind, relief)
 
     def _hold_back(self, *, on: bool) -> None:
-        """What waits to be applied is bounded for each group: of hundreds, that is no bound."""
+        """Switch apply backpressure for all groups.
+
+        The per-group limit on unapplied entries is too high in total for hundreds of groups.
+        """
         for replica in self.replicas.values():
             replica.core.hold_back(on=on)
 
@@ -441,14 +468,16 @@ class Host:
         self._apply_turn()
 
     def _still_behind(self, relief: "asyncio.Future[None]") -> None:
-        """Where nothing could be applied for so long, a leader here has answered nobody."""
+        """Transfer leaderships if applies are still blocked, because clients get no responses."""
         if not (self._closed or relief.done()):
             self.hand_over()
             self._loop.call_later(BEHIND_SECONDS_MAX, self._still_behind, relief)
 
     def _apply_turn(self) -> None:
-        """A slice of each replica that has something committed. Who may not apply now is woken
-        when it may, and comes back by way of a turn."""
+        """Apply one batch on each replica that has committed entries.
+
+        A replica that cannot apply now is woken later, and its next turn adds it again.
+        """
         self._apply_scheduled = False
         if self._closed:
             return
@@ -461,7 +490,7 @@ class Host:
         self._schedule_apply()
 
     def _arm(self) -> None:
-        """Wake at the first deadline, unless an earlier timer already will."""
+        """Set the timer for the earliest deadline, unless it already fires by then."""
         deadline = self._deadlines.first
         if deadline >= self._timer_at:
             return
@@ -474,19 +503,21 @@ class Host:
         rang_for, self._timer, self._timer_at = self._timer_at, None, NEVER
         if self._closed:
             return
-        now = max(self._loop.time(), rang_for)  # it may ring early by the clock's resolution
+        now = max(self._loop.time(), rang_for)  # timers can fire early by the clock's resolution
         for replica in self._deadlines.take(now):
             if replica.stopped_because is not None:
                 continue
             deadline = replica.timeout(now)
-            if now < deadline < NEVER:  # else it was woken, and its turn will tell
+            if now < deadline < NEVER:  # otherwise its turn records the next deadline
                 self._deadlines.note(replica, self._look_at(deadline, now))
-        self._schedule_turn()  # which sends the heartbeats
+        self._schedule_turn()  # the turn sends the heartbeats
         self._arm()
 
     def _look_at(self, deadline: float, now: float) -> float:
-        """When to look again for a deadline: with the last beat of this node before it, since by
-        then it has nearly always moved on, and so a node at rest wakes for its beats alone."""
+        """Return when to check `deadline`: at the node's last heartbeat time before it.
+
+        By then the deadline has usually been postponed, so an idle node wakes only for heartbeats.
+        """
         if deadline == NEVER:
             return NEVER
         every = self._config.heartbeat_seconds
@@ -496,14 +527,14 @@ class Host:
     # Housekeeping
 
     async def _keep_house(self) -> None:
-        """Cut logs that have grown, and delete what no state needs, in slices."""
+        """Periodically compact long logs and collect garbage in small batches."""
         while True:
             await asyncio.sleep(HOUSEKEEPING_SECONDS)
             for replica in self.replicas.values():
                 self._bound_streams(replica)
             if any(self._log_is_long(replica) for replica in self.replicas.values()):
                 await self.compact()
-            self._log_store.sweep(GARBAGE_ROWS_MAX)  # once: it is a sync
+            self._log_store.sweep(GARBAGE_ROWS_MAX)  # only once, because it costs an fsync
             until = self._loop.time() + CLEANING_SECONDS
             for _ in range(SLICES_MAX):
                 if self._data_disk.relief is not None or not self._clean_up():
@@ -513,7 +544,7 @@ class Host:
                 await asyncio.sleep(0)
 
     def _clean_up(self) -> bool:
-        """Delete a slice of each kind; returns whether there may be more."""
+        """Delete one batch of each kind of garbage, and return whether more may remain."""
         more = False
         for replica in list(self.replicas.values()):
             more = replica.collect_garbage(GARBAGE_ROWS_MAX) or more
@@ -541,10 +572,10 @@ class Host:
         )
 
     def _log_bytes_max(self, replica: Replica) -> int:
-        """What a log may hold before it is cut."""
+        """Return the size above which the replica's log is compacted."""
         entries = replica.core.log.last.index - replica.core.log.start.last.index
         are_large = self._log_store.bytes(replica.gid) >= max(entries, 1) * LARGE_BYTES
-        # On a disk that is nearly full deletes must give room back. The log has their files, too.
+        # On a nearly full disk, deletes must free space, but the log also links to their files.
         times = LARGE_TIMES if are_large and self._codec.roomy() else 1
         return self._compaction.log_bytes_max * times
 
@@ -552,41 +583,40 @@ class Host:
         floor, gid = replica.transfers.floor, replica.gid
         if floor is None or replica.stopped_because is not None:
             return
-        # Who has just stepped down does not know any more how far the follower was: the log may be
-        # cut past where its stream began.
+        # A leader that just stepped down no longer knows the follower's progress, so the log may
+        # already be compacted past the start of the stream.
         kept = max(floor, self._log_store.start(gid).last.index)
         behind = self._log_store.bytes(gid) - self._log_store.bytes_up_to(gid, kept)
-        # The next one begins anew: with the same bound none would ever end. But where the disk is
-        # all but full it holds.
+        # A retry starts from scratch, so with the same limit no stream would ever finish. The limit
+        # is not raised if the disk is nearly full.
         more = min(replica.transfers.given_up, STREAM_DOUBLINGS_MAX) if self._codec.roomy() else 0
         if behind > self._compaction.snapshot_log_bytes_max << more:
             replica.give_up_snapshots(floor)
 
     def _keep_from(self, replica: Replica) -> Index:
-        """The end of what may be cut from a log, were it all applied durably."""
+        """Return the highest index that may be compacted once it is durably applied."""
         bytes_max = self._log_bytes_max(replica) // 2
         return self._log_store.floor(replica.gid, self._compaction.keep_entries, bytes_max)
 
     async def compact(self) -> None:
-        """Flush the data once for all groups, then cut each log up to what that made durable."""
+        """Flush the data once for all groups, then compact each log up to its flushed index."""
         noted = [(replica, replica.applied) for replica in self.replicas.values()]
         await self._data_disk.flush()
         for replica, durable in noted:
             if replica.stopped_because is None:
                 replica.compact(durable, self._keep_from(replica))
 
-    # The end
+    # Shutdown
 
     def hand_over(self, avoid: Collection[str] = ()) -> None:
-        """Begin to hand each leadership that is held here to another voter. Whoever needs to know
-        looks whether that one took it.
+        """Start transferring every leadership on this node. The caller must check for completion.
 
-        All go to one node where it could lead them at once, since groups of the same nodes cost
-        least together. A group that none of those could lead at once goes to the voter that is
-        furthest.
+        Where possible, all leaderships go to the same up-to-date node, because groups with the same
+        members and leader are cheapest to run. A group without an up-to-date follower goes to the
+        voter with the highest match index.
 
         Args:
-            avoid: Nodes that are chosen only if no other node could lead the group at once.
+            avoid: Nodes to choose only if no other node could take over immediately.
         """
         now = self._loop.time()
         led = [
@@ -603,7 +633,7 @@ class Host:
                 replica.transfer(to)
 
     def stop(self, because: str = "the node is stopping") -> None:
-        """Let every replica fall silent at once; saves under way may still land."""
+        """Stop all replicas immediately. Saves that are in flight may still complete."""
         self._closed = True
         self._housekeeper.cancel()
         if self._timer is not None:

@@ -1,10 +1,10 @@
-"""The reads that wait at one replica, until its state holds all that was acknowledged before them.
+"""Read barriers: wait until the local state includes every previously acknowledged write.
 
-A read first waits for a round of confirmations (`raft/core/reads.py`), which tells the index up to
-which the state must go, and then until that much is applied here. All reads that wait when a round
-begins share it. There is one round at a time; what comes meanwhile is the next round.
+A read first waits for a ReadIndex round (`raft/core/reads.py`) to return its read index, and then
+for that index to be applied locally. All reads that are waiting when a round starts share it. Only
+one round is in flight at a time, and later reads wait for the next.
 
-The same questions tell how old the replica's state is (`staleness.py`).
+The same requests measure the replica's staleness (`staleness.py`).
 """
 
 import asyncio
@@ -17,18 +17,18 @@ from raft.host.quiescence import QuiescentRaft
 from raft.host.staleness import Staleness
 from raft.types import Index, Member, Role
 
-READS_LATE_SECONDS: Final = 0.01  # a loop's timer may ring early by its clock's resolution
+READS_LATE_SECONDS: Final = 0.01  # timers can fire early by the clock's resolution
 
 Reads = list["asyncio.Future[None]"]
 
 
 class ReadBarriers:
-    """Of one replica in one life.
+    """The pending read barriers of one running replica.
 
     Args:
-        boot: A number no earlier life of this node used; it makes the names of questions unique.
-        wake: Asks for a turn of the replica.
-        leader: Who leads, as far as the replica knows.
+        boot: The node's boot number, which makes read contexts unique across restarts.
+        wake: Schedules a turn for the replica.
+        leader: Returns the leader known to the replica.
     """
 
     __slots__ = (
@@ -52,15 +52,15 @@ class ReadBarriers:
         self._expire_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self.waiting: Reads = []
-        """For the next round."""
+        """Reads waiting for the next round."""
         self.asked: dict[bytes, Reads] = {}
-        """For the round under way, by the name of its question."""
+        """Reads in the current round, by read context."""
         self.ready: list[tuple[Index, Reads]] = []
-        """Until so much is applied."""
+        """Confirmed reads waiting for their read index to be applied."""
         self.staleness = Staleness()
 
     def ask(self) -> None:
-        """Begin the next round, if reads wait for it and none is under way."""
+        """Start the next round if reads are waiting and no round is in flight."""
         if self.asked and not self._round_was_lost():
             return
         if not self.waiting:
@@ -71,7 +71,7 @@ class ReadBarriers:
         self.staleness.asked(context, self._loop.time())
         self._core.read_index(context)
         if self._core.role is not Role.LEADER:
-            # Nothing else may ever wake a replica that is cut off and no voter: it has no timer.
+            # A partitioned non-voter has no election timer, so nothing else would wake it.
             seconds = self._core.config.election_seconds_max
             self._expire_at = self._loop.time() + seconds
             if self._timer is not None:
@@ -79,20 +79,22 @@ class ReadBarriers:
             self._timer = self._loop.call_at(self._expire_at + READS_LATE_SECONDS, self._wake)
 
     def new_context(self) -> bytes:
-        """Names one question; no other of this replica, in any life, has the same name."""
+        """Return a read context that this replica has never used, even before a restart."""
         self._number += 1
         return self._context_prefix + self._number.to_bytes(8, "big")
 
     def stay_fresh(self, now: float) -> None:
-        """The leader was heard: ask it now and then how far it is, for reads with a bound."""
+        """Piggyback a read index request on heartbeats, to support bounded-staleness reads."""
         if self._core.config.checks_quorum and self._core.role is not Role.LEADER:
             context = self.new_context()
             self.staleness.asked(context, now, patient=True)
             self._core.read_index(context, patient=True)
 
     def _round_was_lost(self) -> bool:
-        """Whether a follower's question to its leader, or the answer, must have been lost: then
-        those who asked are told so. A leader's own rounds end with its leadership at the latest."""
+        """Fail a follower's round if it has timed out, and return whether it did.
+
+        A leader's own rounds need no timeout, because they fail when it steps down.
+        """
         if self._core.role is Role.LEADER or self._loop.time() < self._expire_at:
             return False
         lost, self.asked = self.asked, {}
@@ -103,7 +105,7 @@ class ReadBarriers:
         return True
 
     def confirmed(self, read: ReadState, applied: Index) -> None:
-        """An answer has come, or a refusal (index 0)."""
+        """Handle the result of a round. Index 0 is a rejection."""
         self.staleness.answered(read, applied)
         futures = self.asked.pop(read.context, None)
         if futures is None:
@@ -119,12 +121,12 @@ class ReadBarriers:
             self._wake()
 
     def serve(self, applied: Index) -> None:
-        """The state holds everything up to `applied`: let those read who waited for no more."""
+        """Release the reads whose read index is at most `applied`."""
         self.staleness.applied(applied)
         waiting: list[tuple[Index, Reads]] = []
         for index, futures in self.ready:
             if index > applied:
-                if not all(future.done() for future in futures):  # else they were given up
+                if not all(future.done() for future in futures):  # otherwise all were cancelled
                     waiting.append((index, futures))
                 continue
             for future in futures:
@@ -133,7 +135,7 @@ class ReadBarriers:
         self.ready = waiting
 
     def stop(self, error: Exception) -> None:
-        """Nobody reads here any more."""
+        """Fail all pending reads with `error`."""
         if self._timer is not None:
             self._timer.cancel()
         rounds = [self.waiting, *self.asked.values(), *(futures for _, futures in self.ready)]

@@ -1,19 +1,21 @@
-"""One group's replica: the pure core, and the only code that carries out what it decides.
+"""The driver of one replica: the only code that executes the Raft core's effects.
 
-The effect order (what must hold whatever instruction the process dies at)
-1. Hard state and entries are durable before any message that depends on them leaves: votes and
-   append acknowledgements wait for the save they follow (`_send_promises`); so does a candidate's
-   vote for itself, a message to oneself. Appends of a leader may overlap its own save
-   (dissertation, section 10.2.1): the leader counts itself only in `persisted`.
-2. A save is one batch; a cut suffix and what replaces it are in the same one. `persisted` names
-   (index, term), so a save whose entries were replaced meanwhile counts for nothing.
-3. `committed` holds only what is durable here; it is applied in order, once, and the rows, the
-   applied index and the membership go into one write.
-4. A failed save ends the process (`Disk` does); an exception in this group's core or machine stops
-   this replica alone: it falls silent and `stopped_because` says why.
+These ordering rules keep the replica safe wherever the process crashes:
 
-The core runs on while saves are on their way. Everything is done on the loop by callbacks, with no
-task an operation.
+1. Hard state and entries are durable before any message that depends on them is sent. Votes and
+   append acknowledgments wait for the preceding save (`_send_promises`), and so does a candidate's
+   vote for itself, which is a message too. A leader's appends may overlap with its own save
+   (dissertation, section 10.2.1), because the leader counts itself only in `persisted`.
+2. A save is one atomic batch, including any truncation and the entries that replace the truncated
+   ones. `persisted` identifies it by (index, term), and entries that were replaced in the meantime
+   do not count as durable.
+3. `committed` contains only locally durable entries. They are applied once and in order, and their
+   writes are stored atomically with the applied index and the membership.
+4. A failed save terminates the process (see `Disk`). An exception in a group's core or state
+   machine stops only that replica, and `stopped_because` gives the reason.
+
+The core keeps running while saves are in flight. The driver uses event loop callbacks and creates
+no task per operation.
 """
 
 import asyncio
@@ -69,38 +71,41 @@ log = logging.getLogger("raft.replica")
 
 APPLY_ENTRIES_MAX: Final = 512
 APPLY_BYTES_MAX: Final = 64 * 1024
-"""What is applied in one turn of the loop (one entry at least). Some 200 writes, a millisecond or
-two: heartbeats, acknowledgements and answers leave in between."""
+"""Limit on the data applied per event loop iteration, though at least one entry is applied. This is
+about 200 writes, or 1 to 2 ms. Heartbeats, acknowledgments and responses are sent between batches.
+"""
 AGE_BEATS: Final = 13
-"""Between two answers about its age a follower at rest gets at most so many heartbeats."""
+"""Maximum number of heartbeats between two staleness confirmations on an idle follower."""
 SILENT_TIMEOUTS: Final = 3
-"""After this many election timeouts without a word a leader counts as gone."""
+"""Number of election timeouts without a message after which the leader is considered lost."""
 APPLY_BEHIND_MAX: Final = 64
-"""A follower that is so many entries behind applies beside its saves. An entry is all that came in
-one turn of its leader's loop, so that is a tenth of a second at most under load."""
+"""A follower that lags by this many entries applies them even while a save is in flight. An entry
+holds at least one iteration of the leader's event loop, so under load this is at most 0.1 s.
+"""
 LAST_SLICES_MAX: Final = 16
-"""When a leadership ends, at most this many slices (some 3,000 writes) are applied at once. If it
-ends because the node had too much to do, megabytes may be left, and while they are applied none of
-the node's groups is heard."""
+"""Maximum number of batches (about 3,000 writes in total) applied synchronously when leadership is
+lost. An overloaded node may have megabytes left, and applying them all would stall every group on
+the node.
+"""
 TERM_ONLY: Final = (Heartbeat, HeartbeatReply, ReadRequest, ReadReply, TimeoutNow)
-"""Messages that promise a term and nothing about entries on their way to this replica's disk: they
-need not wait for those. (The index of a read is committed already, on whichever disks.)"""
+"""Messages that depend on the term but not on entries that are being saved, so they need not wait
+for those entries. A read index is already committed, even if it is not yet on the local disk.
+"""
 APPENDS: Final = (AppendEntries, AppendReply)
 
 
 class Replica:
-    """One member of one group, run by its host's loop turns.
+    """One member of a Raft group, driven by its `Host`.
 
     Args:
-        wake: Asks the host for a turn of this replica.
-        boot: A number no earlier life of this node used; it makes read contexts unique.
-        tracer: Follows single entries; None: nobody does.
+        wake: Asks the host to schedule a turn for this replica.
+        boot: The node's boot number, which makes read contexts unique across restarts.
+        tracer: Traces individual entries, or None to disable tracing.
     """
 
-    # Slots, here and in what a heartbeat looks at of the core: a node with hundreds of groups finds
-    # none of them in the processor's caches, so each look costs a trip to main memory, or two where
-    # Python keeps attributes beside the object. (Faults and mutants of the tests are put into
-    # single objects: these go to `__dict__`.)
+    # This class and the core classes on the heartbeat path use slots. With hundreds of groups, each
+    # attribute access misses the CPU cache, and a separate attribute dictionary would double the
+    # misses. `__dict__` remains so that tests can inject faults and mutations into single objects.
     __slots__ = (
         "__dict__",
         "_addresses", "_addresses_of", "_awaited", "_committed", "_courier", "_hard_state_save",
@@ -140,12 +145,12 @@ class Replica:
         self._led = False
         self._led_until = -inf
         self.times_led = 0
-        """How often this replica became the leader in this life."""
-        self._learned: dict[ReplicaId, str] = {}  # addresses that frames last came from
-        self._addresses: dict[ReplicaId, str] = {}  # addresses that the membership names
+        """The number of times this replica has become leader since it started."""
+        self._learned: dict[ReplicaId, str] = {}  # the source address of each replica's last frame
+        self._addresses: dict[ReplicaId, str] = {}  # addresses from the membership
         self._addresses_of: Membership | None = None
         self._installing: asyncio.Task[None] | None = None
-        self._tasks: dict[asyncio.Task[None], None] = {}  # kept alive, in order of their birth
+        self._tasks: dict[asyncio.Task[None], None] = {}  # strong references, in creation order
         wake_self = partial(wake, self)
         self.reads = ReadBarriers(core, boot, wake_self, lambda: self.leader)
         self.transfers = SnapshotTransfers(
@@ -154,25 +159,28 @@ class Replica:
         )  # fmt: skip
         try:
             machine.reload(store.reader)
-        except StopReplica as error:  # what it has applied it cannot go on from
+        except StopReplica as error:  # this version cannot use the stored state
             self._fall_silent(error)
 
-    # What others may know
+    # Status
 
     @property
     def leads(self) -> bool:
-        """Whether this replica believes that it leads; only a read barrier makes that certain."""
+        """Whether this replica believes it is the leader. Only a read barrier confirms it."""
         return self.core.role is Role.LEADER and self.stopped_because is None
 
     @property
     def leader(self) -> Member | None:
-        """Who leads, as far as this replica knows."""
+        """The leader known to this replica, or None."""
         return self.member(self.core.leader) if self.core.leader != NO_REPLICA else None
 
     @property
     def hears_leader(self) -> bool:
-        """Whether it leads, or has heard its leader lately. One that is no voter never gives its
-        leader up by itself: it has nobody else to turn to."""
+        """Whether this replica is the leader or has recently received a message from it.
+
+        Checking `leader` is not enough, because a non-voter never campaigns and so never forgets
+        its leader.
+        """
         core = self.core
         if self.stopped_because is not None or core.leader == NO_REPLICA:
             return False
@@ -185,14 +193,19 @@ class Replica:
 
     @property
     def age(self) -> float:
-        """How many seconds ago, at most, what is applied here was everything that anybody had been
-        told of; infinite when that is not known. See `raft/host/staleness.py`."""
+        """An upper bound on the staleness of the applied state, in seconds, or infinity if unknown.
+
+        See `raft/host/staleness.py`.
+        """
         return self.reads.staleness.age(self._loop.time())
 
     @property
     def behind_seconds(self) -> float:
-        """How far this replica lags, in seconds; 0 while it leads, or keeps up. It is the `age`,
-        less what that comes to in an idle group, whose followers seldom ask how far it is."""
+        """The replication lag in seconds, or 0 if this replica is the leader or is keeping up.
+
+        This is `age` minus the normal age of an idle follower, which refreshes it only
+        occasionally.
+        """
         if self.leads:
             return 0.0
         natural = AGE_BEATS * self.core.config.heartbeat_seconds
@@ -200,25 +213,27 @@ class Replica:
 
     @property
     def installing(self) -> bool:
-        """Whether a snapshot is taking the place of this replica's state."""
+        """Whether a snapshot is replacing this replica's state."""
         return self._installing is not None or self.transfers.receiver.staged is not None
 
     def member(self, replica: ReplicaId) -> Member | None:
-        """The member with this id, in the membership in force."""
+        """Return the member with this ID in the current membership, or None."""
         membership = self.core.membership
         for member in (*membership.voters, *membership.outgoing, *membership.learners):
             if member.id == replica:
                 return member
         return None
 
-    # What others may ask
+    # Requests
 
     def propose(self, data: bytes) -> EntryId | None:
-        """Append a command to the group's log; None when this replica does not lead, or when no
-        turn has seen yet that it does: nobody would be told if it ended before the next one.
+        """Append a command to the log and return its entry ID, or None if this is not the leader.
+
+        None is also returned until a turn has observed the new leadership. Otherwise leadership
+        could be won and lost between two turns without the state machine being notified.
 
         Raises:
-            Overloaded: too many bytes wait for commit.
+            Overloaded: Too much data is uncommitted.
         """
         if self.stopped_because is not None or not self._led:
             return None
@@ -227,11 +242,13 @@ class Replica:
         return placed
 
     def read_barrier(self) -> "asyncio.Future[None]":
-        """A future that resolves when the local state holds all that was acknowledged before.
+        """Return a future that resolves once all previously acknowledged writes are applied here.
 
-        All reads that wait share one round of confirmations. Fails with `NotLeader` when there is
-        no leader, another one, or too many reads wait; with `Unavailable` when the leader did not
-        confirm in time; with `ReplicaStopped` when this replica fell silent.
+        Concurrent reads share one ReadIndex round. The future fails with:
+
+        - `NotLeader` if there is no leader, the leader changed, or too many reads are pending.
+        - `Unavailable` if the leader did not confirm the read in time.
+        - `ReplicaStopped` if this replica has stopped.
         """
         future: asyncio.Future[None] = self._loop.create_future()
         if self.stopped_because is not None:
@@ -242,17 +259,18 @@ class Replica:
         return future
 
     def capture_after(self, data: bytes, take: Callable[[Capture], None]) -> Callable[[], None]:
-        """Give `take` the state as the next entry leaves it that holds just `data`, once.
+        """Capture the state once, right after the next entry whose data equals `data` is applied.
 
-        An index names one entry for ever, so replicas that wait for the same one get the same
-        state, to the byte, whatever is written meanwhile. A replica that gets there by a snapshot
-        applies no such entry, and one that stops applies none at all: the caller has a time-out.
+        A committed index always identifies the same entry, so replicas that wait for the same entry
+        capture byte-identical states despite concurrent writes. The caller needs a timeout, because
+        a replica never applies the entry if it stops or skips it by installing a snapshot.
 
         Args:
-            take: Called in the step that applied the entry; the capture is its own to close.
+            take: Called with the capture in the callback that applied the entry. It must close the
+                capture.
 
         Returns:
-            A function that ends the waiting.
+            A function that cancels the wait.
         """
         waiting = (data, take)
         self._awaited.append(waiting)
@@ -269,10 +287,10 @@ class Replica:
         add: Sequence[tuple[NodeId, str]] = (),
         remove: Sequence[ReplicaId] = (),
     ) -> EntryId:
-        """Begin a change of members; it goes on by itself, through the log (see `Membership`).
+        """Start a membership change, which then proceeds through the log (see `Membership`).
 
         Raises:
-            NotLeader, MembershipRefused: nothing was proposed.
+            NotLeader, MembershipRefused: Nothing was proposed.
         """
         if not self.leads:
             raise NotLeader(self.leader)
@@ -281,17 +299,17 @@ class Replica:
         return placed
 
     def transfer(self, to: ReplicaId) -> None:
-        """Hand the leadership to another voter.
+        """Transfer leadership to another voter.
 
         Raises:
-            NotLeader, TransferRefused: nothing changed.
+            NotLeader, TransferRefused: The transfer was not started.
         """
-        if not self.leads:  # its core leads on where it has stopped, and would hand over in silence
+        if not self.leads:  # a stopped replica's core may still be leader, but can send nothing
             raise NotLeader()
         self.core.transfer(to)
         self._wake(self)
 
-    # What the host calls
+    # Host interface
 
     def take(
         self,
@@ -299,7 +317,7 @@ class Replica:
         address: str,
         traces: Traces = (),
     ) -> None:
-        """Take what another replica of the group said."""
+        """Process a message from another replica of the group."""
         if self.stopped_because is not None:
             return
         if content.target != self.id or content.source == self.id:
@@ -308,7 +326,7 @@ class Replica:
         if self._tracer is not None:
             self._tracer.taken(content, traces)
         try:
-            if isinstance(content, APPENDS):  # as nearly always under load
+            if isinstance(content, APPENDS):  # the common case under load
                 self.core.step(content, self._loop.time())
             elif isinstance(content, Heartbeat):
                 self._take_heartbeat(content, address, self._loop.time())
@@ -322,16 +340,18 @@ class Replica:
                     self.transfers.take(content)
             elif isinstance(content, ChunkReply):
                 self.transfers.answered(content)
-            elif not isinstance(content, InstallSnapshot):  # only its own driver may say that one
+            elif not isinstance(content, InstallSnapshot):  # only the local driver may step it
                 self.core.step(content, self._loop.time())
         except Exception as error:
             self._fall_silent(error)
         self._wake(self)
 
     def _take_heartbeat(self, heartbeat: Heartbeat, address: str, now: float) -> None:
-        """Where nothing else follows from it, the answer leaves without a turn, to where it came
-        from: it shows the term and nothing of the entries on their way to the disk (see
-        `_send_promises`)."""
+        """Process a heartbeat. An idle replica replies to `address` without waiting for a turn.
+
+        This is safe because the reply depends on the term but not on entries that are being saved
+        (see `_send_promises`).
+        """
         reply = None if self._saving_hard_state else self.core.answer(heartbeat, now)
         if reply is None:
             self.core.step(heartbeat, now)
@@ -351,8 +371,10 @@ class Replica:
             self._wake(self)
 
     def timeout(self, now: float) -> float:
-        """Let the core's deadline have its effect, if it has come; returns the next one.
-        Heartbeats alone leave without a turn."""
+        """Fire the core's timer if it is due, and return the next deadline.
+
+        An idle leader sends its heartbeats without waiting for a turn.
+        """
         core = self.core
         try:
             beats = core.beat(now)
@@ -367,7 +389,7 @@ class Replica:
         return core.deadline
 
     def turn(self) -> None:
-        """Carry out everything that the core decided since the last turn."""
+        """Execute all effects that the core has produced since the last turn."""
         if self.stopped_because is not None:
             return
         try:
@@ -377,13 +399,15 @@ class Replica:
 
     @property
     def may_apply(self) -> bool:
-        """Whether committed entries wait to be applied, and this is the time for it.
+        """Whether committed entries are waiting and should be applied now.
 
-        A follower saves first: what its leader waits for is the acknowledgement, and a loop that
-        applies would hold up the thread that syncs (both want the interpreter). The end of the
-        save wakes the replica. Reads that wait here for what is applied change that; and so does
-        a backlog: under a steady load the next save begins with the end of the last, and who waited
-        for a pause would never apply, keep its whole log, and lead late when it is elected.
+        A follower normally finishes its save first. The leader is waiting for the acknowledgment,
+        and applying would compete with the fsync thread for the GIL. The replica is woken when the
+        save completes.
+
+        A follower applies during a save if local reads are waiting or if it has a backlog. Under
+        steady load, saves run back to back, so a follower that waited for a gap would never apply.
+        It could not compact its log, and would be slow to take over as leader.
         """
         if not self._committed or self._installing is not None or self.stopped_because is not None:
             return False
@@ -395,15 +419,16 @@ class Replica:
         )
 
     def apply(self) -> None:
-        """Apply a slice of what is committed."""
+        """Apply one batch of committed entries."""
         self._guarded(self._apply_some)
 
     def compact(self, durable: Index, keep_from: Index) -> None:
-        """Cut the log up to what is durably applied, but for a tail that slow followers read: what
-        lies above `keep_from`.
+        """Compact the log up to `durable`, keeping the entries after `keep_from` for slow
+        followers.
 
-        Safe because the state machine's tables hold every entry up to `durable` (redisraft#43 is
-        the loss that follows otherwise), and what a snapshot under way still needs is kept.
+        This is safe because the state machine's tables contain the effects of every entry up to
+        `durable` (redisraft#43 lost data by violating this). Entries that an in-flight snapshot's
+        follower will need are also kept.
         """
         self._guarded(partial(self._compact, durable, keep_from))
 
@@ -414,14 +439,16 @@ class Replica:
             self._log_store.cut(self.gid, start)
 
     def give_up_snapshots(self, floor: Index) -> None:
-        """End the snapshots that keep the log from `floor` on; see `SnapshotTransfers.give_up`."""
+        """Abort the snapshots that retain the log from `floor`. See `SnapshotTransfers.give_up`."""
         self._guarded(partial(self.transfers.give_up, floor))
 
     def collect_garbage(self, rows_max: int) -> bool:
-        """Delete a slice of what the machine will never read again; each replica by itself.
+        """Delete one batch of data that the state machine will never read again.
+
+        Each replica does this independently, without a log entry.
 
         Returns:
-            Whether there may be more.
+            Whether more garbage may remain.
         """
         if self.stopped_because is not None or self._installing is not None:
             return False
@@ -435,7 +462,7 @@ class Replica:
             return False
 
     def stop(self, because: str) -> None:
-        """Fall silent: nothing is sent, saved or applied from here on."""
+        """Stop the replica. It sends, saves and applies nothing afterward."""
         if self.stopped_because is not None:
             return
         self.stopped_because = because
@@ -445,7 +472,7 @@ class Replica:
         self.core.let_go()
         self._machine.stopped()
 
-    # The turn
+    # Executing effects
 
     def _guarded(self, act: Callable[[], object]) -> None:
         if self.stopped_because is not None:
@@ -456,7 +483,7 @@ class Replica:
             self._fall_silent(error)
 
     def _fall_silent(self, error: Exception) -> None:
-        """A broken invariant stops this replica, not its neighbours."""
+        """Stop this replica after an error, leaving the node's other replicas running."""
         log.error("group %d: replica %d stopped", self.gid, self.id, exc_info=error)
         self.stop(f"{type(error).__name__}: {error}")
 
@@ -468,20 +495,20 @@ class Replica:
         while self._installing is None and (ready := self.core.ready()) is not NOTHING:
             self._carry_out(ready)
             if self.core.is_quiet:
-                break  # as nearly always, and cheaper than to ask for nothing
+                break  # the common case, and cheaper than another `ready()`
             if self.core.log.reads_back > reads_back:
-                self._wake(self)  # for what follows: others have their turn between two pages
+                self._wake(self)  # let other replicas run between two pages read from disk
                 break
         transfers = self.transfers
         if self._installing is None and transfers.receiver.staged is not None:
-            transfers.receiver.abort()  # the core had no use for it: older than what is committed
+            transfers.receiver.abort()  # the core did not need the snapshot
         if transfers.streams:
             transfers.end_stale()
         if (self.core.role is Role.LEADER) is not self._led:
             self._note_leadership()
 
     def _carry_out(self, ready: Ready) -> None:
-        """The effect order; see the module's text. One save, then what it promises."""
+        """Execute one `Ready` according to the ordering rules in the module docstring."""
         for append in ready.early:
             self._post(append)
         if ready.must_save:
@@ -514,7 +541,7 @@ class Replica:
     ) -> None:
         if self.stopped_because is not None or saved.cancelled():
             return
-        saved.result()  # a failed save has ended the process already
+        saved.result()  # a failed save has already terminated the process
         if last is not None:
             self._guarded(partial(self.core.persisted, last.index, last.term))
         for message in messages:
@@ -522,19 +549,20 @@ class Replica:
         self._wake(self)
 
     def _send_promises(self, messages: Sequence[AnyMessage]) -> None:
-        """Send what this Ready itself did not save for; an earlier save may still be under way."""
+        """Send the messages of a `Ready` that has no save, once the earlier saves allow it."""
         if not messages:
             return
         held: list[AnyMessage] = []
         saving, voting = self._saving, self._saving_hard_state
         durable = self.core.log.durable
         for message in messages:
-            # A hand-over because the own disk is slow must not wait for that disk; nor a read, for
-            # what others wrote.
+            # A leadership transfer caused by a slow disk must not wait for that disk, and a read
+            # must not wait for unrelated writes.
             waits = saving and (voting or not isinstance(message, TERM_ONLY))
-            # A save has ended, and the core hears of it next. A heartbeat that is read before that
-            # (by uvloop, which reads sockets first) is answered with less than this acknowledges,
-            # and the leader takes that for a loss (`Replication.take_heartbeat_reply`).
+            # A save may have completed without the core knowing yet. A heartbeat processed in that
+            # window (uvloop reads sockets first) gets a reply with a lower index than this
+            # acknowledgment, and the leader would treat that as data loss
+            # (`Replication.take_heartbeat_reply`).
             if waits or (isinstance(message, AppendReply) and message.match > durable):
                 held.append(message)
             else:
@@ -563,12 +591,12 @@ class Replica:
             self._courier.post(address, tuple.__new__(Envelope, parcel))
 
     def _address(self, replica: ReplicaId) -> str | None:
-        """Where a replica is spoken to: where it was last heard, before what the membership says.
+        """Return the address that `replica` last sent from, or else its address in the membership.
 
-        A membership in force need not be committed. One that another leader is about to cut away
-        may name a node for an id that was then given to a replica elsewhere: who believed it would
-        answer its leader at the wrong node, never be heard, and so never lose that entry. (A node
-        that moved to another address is found by what it says, too.)
+        The current membership may be uncommitted. An entry that a new leader is about to truncate
+        can map an ID to one node although that ID has since been assigned on another. A replica
+        that trusted the entry would send its replies to the wrong node, so the leader could never
+        replace the entry. This rule also finds nodes whose address has changed.
         """
         heard = self._learned.get(replica)
         if heard is not None:
@@ -584,8 +612,10 @@ class Replica:
         return self._addresses
 
     def find(self, node: NodeId, address: str) -> None:
-        """A node is there by now, whatever the membership says: until its replica is heard, or the
-        membership is another."""
+        """Override the membership's address for `node`.
+
+        The override lasts until that node's replica sends a message or the membership changes.
+        """
         named = self._named_addresses()
         for member in members(self.core.membership).values():
             if member.node == node:
@@ -602,7 +632,7 @@ class Replica:
             entries.append(entry)
             size += len(entry.data)
             if awaited and entry.data in awaited:
-                break  # its state must not hold what comes after it
+                break  # the capture must not include later entries
         last = entries[-1]
         assert entries[0].index == self.applied + 1, "entries must be applied once, in order (R6)"
         membership: Membership | None = None
@@ -618,7 +648,7 @@ class Replica:
         self.transfers.receiver.reached(last.index)
         self.reads.serve(self.applied)
         if self.core.commit > last.index:
-            self._wake(self)  # applied entries free the core's window, and more wait
+            self._wake(self)  # applying freed the core's window, and more entries are waiting
 
     def _give_state(self, data: bytes) -> None:
         takers = [take for awaited, take in self._awaited if awaited == data]
@@ -627,7 +657,7 @@ class Replica:
             take(self.store.capture())
 
     def _note_leadership(self) -> None:
-        if self._led:  # who waits for what is committed gets an answer, and not "unknown"
+        if self._led:  # give clients of committed entries a result instead of `OutcomeUnknown`
             for _ in range(LAST_SLICES_MAX):
                 if self._committed and self._installing is None:
                     self._apply_some()
@@ -647,18 +677,19 @@ class Replica:
             self._wake(self)
 
     async def _install(self, ready: Ready, meta: SnapshotMeta) -> None:
-        """Replace state and log by the staged snapshot, in the order that a crash may cut anywhere.
+        """Replace the state and the log with the staged snapshot, tolerating a crash at any point.
 
-        First the rows, applied index and membership flip in one batch and become durable; then
-        one synced batch restarts the log there. Dying between the two leaves an applied index
-        past the log, which the next start finishes. Only then is the snapshot acknowledged.
+        1. One batch switches the data, applied index and membership, and is made durable.
+        2. A second, synced batch restarts the log at the snapshot. A crash before it leaves the
+           applied index past the log, and the next startup completes the reset.
+        3. Only then is the snapshot acknowledged.
 
-        Saves that are under way go on beside it, a new term's or vote's too. They are durable
-        before the log's reset is, because a log's saves are in order; and until then nothing that
-        they bring matters: whatever log the next start finds behind the applied index, it resets.
+        Saves that are in flight, including those of a new term or vote, continue concurrently. They
+        are durable before the log reset, because a log's saves are ordered. Their entries do not
+        matter, because the next startup resets any log that is behind the applied index.
 
-        What the machine keeps in memory follows the rows in the same step of the loop: who looks
-        at both in between, without asking for a barrier, must not find halves of two states.
+        The state machine reloads its in-memory state in the same event loop callback as the switch.
+        A reader that uses no barrier therefore never sees a mix of the old and new states.
         """
         await self.transfers.receiver.claim().install()
         self._machine.reload(self.store.reader)

@@ -1,15 +1,14 @@
-"""What leaves one turn of the loop: one frame a peer node, with the messages of all groups.
+"""Batches the outgoing messages of all groups into one frame per peer node.
 
-A message costs about the same whatever its size, so everything that a turn has to say to a node
-travels together, in frames of at most 1 MiB (or one message). Votes and heartbeats are packed
-before appends, so that a burst of entries never delays them. Snapshots go by a bulk channel, a
-connection of its own.
+The cost of sending is mostly independent of size, so all messages that one turn produces for a node
+are sent together, in frames of at most 1 MiB (or one larger message). Votes and heartbeats are
+packed before appends, so that a burst of entries never delays them. Snapshots use a bulk channel
+with its own connection.
 
-The answer to a heartbeat that no read waits for is in no hurry: it travels with the next frame to
-that node, mostly this node's own heartbeats, or alone after one heartbeat interval. So two nodes,
-each of which leads groups that the other follows, exchange one frame each way per interval, not
-two. The delay is far below the silence that a leader allows a majority (`RaftConfig`: at least
-three intervals).
+A heartbeat reply is held if no read is waiting for it. It is sent with the next frame to that node,
+usually this node's own heartbeats, or alone after one heartbeat interval. Two nodes that lead each
+other's groups thus exchange one frame per interval in each direction instead of two. The delay is
+well below the CheckQuorum timeout, which `RaftConfig` requires to be at least three intervals.
 """
 
 import asyncio
@@ -23,14 +22,14 @@ from raft.host.snapshot_stream import SnapshotChunk
 from raft.ports import Outbox
 
 FRAME_BYTES_MAX: Final = 1024 * 1024
-MESSAGE_BYTES: Final = 64  # what a message without entries takes, about
-ENTRY_BYTES: Final = 24  # what an entry takes beside its data, about
-TIMER_SECONDS: Final = 0.001  # a loop's timer may ring early by its clock's resolution
-BARE_MESSAGES_MAX: Final = FRAME_BYTES_MAX // MESSAGE_BYTES  # without entries, in one frame
+MESSAGE_BYTES: Final = 64  # approximate size of a message without entries
+ENTRY_BYTES: Final = 24  # approximate overhead per entry
+TIMER_SECONDS: Final = 0.001  # timers can fire early by the clock's resolution
+BARE_MESSAGES_MAX: Final = FRAME_BYTES_MAX // MESSAGE_BYTES  # entry-less messages per frame
 
 
 class Sender(Protocol):
-    """Takes parcels during a turn, hands them on at its end. The labs have one of their own."""
+    """Collects envelopes during a turn and sends them at its end. The labs have their own."""
 
     def post(self, address: str, parcel: Envelope) -> None: ...
 
@@ -40,12 +39,12 @@ class Sender(Protocol):
 
 
 class FrameSender:
-    """The production courier: frames over channels.
+    """The production `Sender`, which sends frames over channels.
 
     Args:
-        dial: Gives the channel to an address; with True the bulk one.
-        codec: Packs parcels into frames that name this node and its cluster.
-        hold_seconds: How long an answer in no hurry waits for company: a heartbeat's time.
+        dial: Returns the channel to an address, or the bulk channel if the second argument is true.
+        codec: Encodes envelopes into frames that identify this node and its cluster.
+        hold_seconds: How long to hold a non-urgent heartbeat reply. Use the heartbeat interval.
     """
 
     def __init__(
@@ -54,12 +53,12 @@ class FrameSender:
         self._dial = dial
         self._codec = codec
         self._hold_seconds = hold_seconds
-        self._held: dict[str, list[Envelope]] = {}  # in no hurry
-        self._held_since: dict[str, float] = {}  # the first of them, in loop seconds
+        self._held: dict[str, list[Envelope]] = {}  # non-urgent heartbeat replies, by address
+        self._held_since: dict[str, float] = {}  # when the first of them was held
         self._held_timer: asyncio.TimerHandle | None = None
         self._urgent: dict[str, list[Envelope]] = {}
         self._entries: dict[str, list[Envelope]] = {}
-        self.dropped = 0  # frames that a channel refused
+        self.dropped = 0  # frames that a channel rejected
 
     def post(self, address: str, parcel: Envelope) -> None:
         content = parcel.content
@@ -83,14 +82,14 @@ class FrameSender:
             self._held_timer = loop.call_later(self._hold_seconds, self._release)
 
     def _release(self) -> None:
-        """Send what found no company, and only that: what came a moment ago has time yet."""
+        """Send the held replies whose time is up, and set a timer for the rest."""
         self._held_timer = None
         loop = asyncio.get_running_loop()
         since_all, hold = self._held_since, self._hold_seconds
         late = loop.time() - hold + TIMER_SECONDS
         for address in [a for a, since in since_all.items() if since <= late]:
             self._urgent.setdefault(address, []).extend(self._take_held(address))
-        if since_all:  # later than now by more than `TIMER_SECONDS`
+        if since_all:  # these are due more than `TIMER_SECONDS` from now
             self._held_timer = loop.call_at(min(since_all.values()) + hold, self._release)
         self.flush()
 
@@ -104,7 +103,7 @@ class FrameSender:
             self._held_timer = None
 
     def close(self) -> None:
-        """Send nothing more."""
+        """Discard the held replies and cancel their timer."""
         self._forget_timer()
         self._held.clear()
         self._held_since.clear()
@@ -118,7 +117,7 @@ class FrameSender:
             for address in [a for a in self._held if a in urgent or a in entries]:
                 urgent.setdefault(address, []).extend(self._take_held(address))
             if not self._held:
-                self._forget_timer()  # all left with this node's own heartbeats, as nearly always
+                self._forget_timer()  # the common case: all were sent with this node's heartbeats
         for address, parcels in entries.items():
             urgent.setdefault(address, []).extend(parcels)
         for address, parcels in urgent.items():

@@ -1,36 +1,39 @@
-"""Exactly once: what clients asked in their sessions and were answered, as rows of a machine.
+"""Client sessions, which deduplicate retried commands for exactly-once semantics.
 
-RIFL (SOSP'15), made safe against forgetting. A session is opened by a logged command, which draws
-the next value of a counter that lies beside the sessions and travels with them; so a number is
-given once, for ever, and a client never chooses one. In a session the client numbers its commands
-from 1 (`seq`) and says with each one which number it still waits for (`floor`, RIFL's
-*firstIncomplete*; a command that it gave up counts as answered).
+The design follows RIFL (SOSP'15) and remains safe when sessions expire. A logged command opens a
+session and assigns it the next value of a counter, which is stored and migrated with the sessions.
+Session numbers are therefore never reused, and never chosen by a client.
 
-Why a command takes effect at most once:
+Within a session, the client numbers its commands from 1 (`seq`). Each command also carries the
+lowest sequence number that the client is still waiting for (`floor`, RIFL's *firstIncomplete*). A
+command that the client abandoned counts as answered.
 
-- Between its first application and the moment its floor passes, its answer lies here, written in
-  the same batch as its effect: `check` says `Recorded`.
-- Once the floor has passed it, `check` says `STALE`: the floor never falls.
-- Once the session is dropped, `check` says `EXPIRED`: no number below the counter comes back, and
-  the counter never falls.
-- A table that moves to another group moves as rows, all of them, and replaces what lay there.
+**Invariant: a command takes effect at most once.** A retry is recognized at every stage:
 
-The rows, under a prefix that the caller gives (big-endian; a leading format byte in each):
+- From the command's first application until the floor passes it, its result is stored, having been
+  written in the same batch as its effect. `check` returns `Recorded`.
+- After the floor passes it, `check` returns `STALE`, because the floor never decreases.
+- After the session is dropped, `check` returns `EXPIRED`, because the counter never decreases and
+  so the session's number is never assigned again.
+- When a table migrates to another group, all of its rows move and replace any that were there.
+
+The rows are stored under a prefix that the caller chooses. Integers are big-endian, and each value
+starts with a format byte:
 
 =====================  =====================================================================
 key                    value
 =====================  =====================================================================
-prefix, u64 0          format, u64 counter: the highest session number given, u32 rows alive
-prefix, u64 session    format, u64 floor, then an answer after the other in the order applied:
-                       u64 seq, u8 length, 8-byte digest of the command, answer
+prefix, u64 0          format, u64 highest session number assigned, u32 open sessions
+prefix, u64 session    format, u64 floor, then one record per result in the order applied:
+                       u64 seq, u8 length, 8-byte digest of the command, result
 =====================  =====================================================================
 
-One row a session, not one an answer: the row is as long as the client's pipeline is deep, and so
-is the entry in which those commands arrive, so that one put serves them all.
+There is one row per session instead of one per result. The row holds as many results as the client
+pipelines commands, and those commands arrive in the same entry, so one put covers them all.
 
-A row changes with every command and is read next to never, so it is a *late row* (`raft/ports.py`):
-what it is made of is kept as it came, and the digest, which is most of what a session costs, is
-drawn when a repetition asks for it or the database is told of the row.
+A session's row changes with every command and is rarely read, so it is encoded lazily
+(`raft.ports.LateRow`). The digest, which is most of a session's cost, is computed only when a retry
+needs it or the row is written to the database.
 """
 
 from collections.abc import Iterator
@@ -46,9 +49,9 @@ from raft.ports import Reader, Rows
 ANSWER_BYTES_MAX: Final = 64
 DIGEST_BYTES: Final = 8
 WINDOW: Final = 64
-"""How many commands of one session may be unacknowledged at once, by default."""
+"""Default limit on the unacknowledged commands in one session."""
 SESSIONS_MAX: Final = 10_000
-"""How many sessions a table keeps; more are refused until old ones are dropped."""
+"""Maximum number of sessions per table. No more can be opened until some are dropped."""
 
 _FORMAT: Final = 1
 _COUNTER: Final = Struct(">BQI")
@@ -56,47 +59,48 @@ _FLOOR: Final = Struct(">BQ")
 _RECORD: Final = Struct(">QB8s")
 _NUMBER: Final = Struct(">Q")
 _CACHED_MAX: Final = 1_024
-"""Sessions of one table that are kept decoded, a kibibyte each at most."""
+"""Maximum number of decoded sessions cached per table. Each takes at most 1 KiB."""
 
 
 class Verdict(Enum):
-    """What `check` says of a command that has no recorded answer."""
+    """The result of `check` for a command that has no recorded result."""
 
-    FRESH = "fresh"  # never applied, and allowed: apply it, then `record` its answer
-    STALE = "stale"  # below the floor: the client has said it no longer waits for this answer
-    EXPIRED = "expired"  # the session was dropped, or never opened: refused for ever
-    OVER_WINDOW = "over window"  # too far above the floor; may be asked again later
-    REUSED = "reused"  # this number was used for another command: the client's mistake
+    FRESH = "fresh"  # new and allowed: apply it, then `record` its result
+    STALE = "stale"  # below the floor: the client no longer waits for the result
+    EXPIRED = "expired"  # the session was dropped or never opened; this is permanent
+    OVER_WINDOW = "over window"  # too far above the floor; may be retried later
+    REUSED = "reused"  # client error: the sequence number was used for another command
 
 
-_FRESH: Final = Verdict.FRESH  # to look it up in the enum takes 60 ns
+_FRESH: Final = Verdict.FRESH  # avoids a 60 ns enum lookup
 
 
 class Digestible(Protocol):
-    """A command that can say by what it is known."""
+    """A command that can compute its own digest."""
 
     @property
     def digest(self) -> bytes:
-        """`DIGEST_BYTES` long, and always the same."""
+        """A deterministic digest of `DIGEST_BYTES` bytes."""
         ...
 
 
 class Encodable(Protocol):
-    """An answer that can say how it is written down."""
+    """A result that can serialize itself."""
 
     def encode(self) -> bytes:
-        """At most `ANSWER_BYTES_MAX`, and always the same."""
+        """Return a deterministic encoding of at most `ANSWER_BYTES_MAX` bytes."""
         ...
 
 
 Command = bytes | Digestible
-"""A command's digest, or the command itself, to be asked for it if need be. It is kept in memory
-until its client has acknowledged it: a long one had better be given as its digest."""
+"""A command's digest, or a command that computes it on demand. The value stays in memory until the
+client acknowledges it, so pass the digest of a large command.
+"""
 Answer = bytes | Encodable
 
 
 class Recorded(NamedTuple):
-    """The command was applied before: this is what it was answered, refusals included."""
+    """The stored result of a command that was already applied. It may be a rejection."""
 
     answer: bytes
 
@@ -105,7 +109,7 @@ Outcome = Verdict | Recorded
 
 
 class SessionRowDamaged(StopReplica):
-    """A row of a session table does not read as this version writes it."""
+    """A row of a session table cannot be decoded by this version."""
 
     def __init__(self, key: bytes, row: bytes) -> None:
         super().__init__(
@@ -116,9 +120,9 @@ class SessionRowDamaged(StopReplica):
 
 
 def digest(*parts: bytes) -> bytes:
-    """What a command is known by, in `DIGEST_BYTES`: two commands of equal parts are the same.
+    """Return the `DIGEST_BYTES`-byte digest that identifies a command with these parts.
 
-    Each part is preceded by its length, so that ("ab", "c") and ("a", "bc") differ.
+    Multiple parts are length-prefixed, so that ("ab", "c") and ("a", "bc") differ.
     """
     if len(parts) == 1:
         return blake2b(parts[0], digest_size=DIGEST_BYTES).digest()
@@ -130,15 +134,14 @@ def digest(*parts: bytes) -> bytes:
 
 
 class SessionTable:
-    """The sessions of one shard (or of a machine that counts as one), under one prefix of rows.
+    """The sessions of one shard, or of an unsharded state machine, under one key prefix.
 
-    Everything it knows is in the rows that each call is given. To save time it keeps the decoded
-    form of what it has read and written, a mirror: nobody but the table itself may change its rows
-    while it is in use, and what it wrote must not be thrown away (a replica whose apply fails stops
-    for good). Where rows came by another way, a snapshot or a moved shard, there is a new table, or
-    `forget`.
+    All state is in the rows passed to each call, but the table caches what it has read and written.
+    To keep the cache valid, no other code may modify these rows, and the table's writes must not be
+    discarded (a replica whose apply fails stops permanently). After a snapshot or a shard migration
+    replaces the rows, create a new table or call `forget`.
 
-    Numbers (session, seq, floor) are in [0, 2**64); the caller's codec sees to it.
+    The caller's codec must ensure that `session`, `seq` and `floor` are in [0, 2**64).
     """
 
     def __init__(
@@ -148,18 +151,18 @@ class SessionTable:
         self.prefix = prefix
         self.window = window
         self.sessions_max = sessions_max
-        self._cached: dict[int, _Session] = {}  # by number, the longest known first
-        self._counted: tuple[int, int] | None = None  # what the counter's row says, once read
+        self._cached: dict[int, _Session] = {}  # by session number, oldest first
+        self._counted: tuple[int, int] | None = None  # the cached counter row
 
     def forget(self) -> None:
-        """The rows are others now: read them anew."""
+        """Clear the cache after the rows were replaced."""
         self._cached.clear()
         self._counted = None
 
     def open(self, rows: Rows) -> int | None:
-        """Open a session and return its number, from 1; None while the table is full.
+        """Open a session and return its number, starting from 1.
 
-        A full table is changed in nothing: the counter moves only with a session.
+        If the table is full, return None and change nothing, including the counter.
         """
         counter, alive = self._counter(rows)
         if alive >= self.sessions_max:
@@ -170,25 +173,25 @@ class SessionTable:
         return number
 
     def skip(self, rows: Rows, numbers: int) -> None:
-        """Never give the next `numbers` session numbers: somebody may hold one of them.
+        """Skip the next `numbers` session numbers, which clients may already hold.
 
-        For a state that was put back to an earlier one. Sessions that were opened since are not in
-        it; a client that comes back with one is told that it expired, and never meets the session
-        of another client under the same number.
+        Use this after restoring an earlier state, which lacks the sessions opened since. A client
+        that returns with such a session is told that it expired, and never collides with another
+        client's session of the same number.
         """
         counter, alive = self._counter(rows)
         self._count(rows, counter + numbers, alive)
 
     def opened_since(self, rows: Reader, session: int) -> int:
-        """How many session numbers were given, or skipped, since this one was."""
+        """Return how many session numbers were assigned or skipped after `session`."""
         return self._counter(rows)[0] - session
 
     def check(self, rows: Reader, session: int, seq: int, floor: int, command: Command) -> Outcome:
-        """What to do with command `seq` of `session`; changes nothing.
+        """Decide how to handle command `seq` of `session`, without changing any rows.
 
         Args:
-            floor: The lowest seq that the client still waits for. One above `seq` makes this
-                very command stale: its client has said so.
+            floor: The lowest sequence number that the client is still waiting for. If it is above
+                `seq`, this command itself is stale.
         """
         state = self._cached.get(session) or self._load(rows, session)
         if state is None:
@@ -210,10 +213,11 @@ class SessionTable:
     def record(
         self, rows: Rows, session: int, seq: int, floor: int, command: Command, answer: Answer
     ) -> None:
-        """Write down the final answer of a command that `check` called fresh on these very rows.
+        """Store the final result of a command that `check` found fresh in the same rows.
 
-        Belongs in the same batch as the command's effect. Answers that are not final (the shard is
-        elsewhere, or not there yet) are never recorded: the command is still fresh where it lives.
+        This must be written in the same batch as the command's effect. Do not record non-final
+        results, such as "the shard is elsewhere or has not arrived": the command must remain fresh
+        in the group that owns the shard.
         """
         state = self._cached.get(session) or self._load(rows, session)
         assert state is not None, session
@@ -224,9 +228,9 @@ class SessionTable:
         rows.put_late(state.key, _SessionRow(state.floor, (*answers.values(),)))
 
     def acknowledge(self, rows: Rows, session: int, floor: int) -> None:
-        """Raise the session's floor to `floor` if it is below; forget the answers that it passes.
+        """Raise the session's floor to `floor` and discard the results below it.
 
-        For a repeated command, whose floor may be news although its answer is not.
+        Use this for a retried command, which has a recorded result but may carry a newer floor.
         """
         state = self._load(rows, session)
         if state is not None and floor > state.floor:
@@ -234,14 +238,14 @@ class SessionTable:
             rows.put_late(state.key, _SessionRow(state.floor, (*state.answers.values(),)))
 
     def drop(self, rows: Rows, session: int, *, idle_since: int | None = None) -> bool:
-        """Forget a session for ever; False if there is no such one, or if it was used meanwhile.
+        """Delete a session permanently. Return False if it does not exist or is no longer idle.
 
-        Only a logged command may call this, or replicas would differ; and never on a frozen shard,
-        whose table is on its way elsewhere.
+        Only a logged command may call this, or replicas would diverge. Never call it on a frozen
+        shard, whose table is migrating.
 
         Args:
-            idle_since: What `survey` said of the session when it was found idle. None drops it
-                whatever it did: its own client closes it.
+            idle_since: The sequence number that `survey` reported when the session was found idle.
+                None drops the session unconditionally, as when its client closes it.
         """
         state = self._load(rows, session)
         if state is None or (idle_since is not None and state.last != idle_since):
@@ -253,35 +257,36 @@ class SessionTable:
         return True
 
     def survey(self, rows: Reader, after: int = 0, seen: int = 0) -> Iterator[tuple[int, int]]:
-        """Each session above `after` and the highest seq it has used, in order. One that shows the
-        same figure after the expiry time has been idle for it; the leader then proposes to drop it,
-        figure and all.
+        """Yield each session above `after`, in order, with the highest sequence number it has used.
 
-        No row is looked for behind the last session: to find that there is none may be to walk over
-        all that was ever deleted behind it.
+        A session that shows the same number after the expiry time has been idle. The leader then
+        proposes to drop it, passing that number.
+
+        The scan stops at the last session, because looking further could iterate over all the
+        tombstones that follow it.
 
         Args:
-            seen: How many there are up to `after`.
+            seen: The number of sessions up to and including `after`.
         """
         found = rows.range(self._key(after + 1), self._key(2**64 - 1))
         for key, row in islice(found, max(0, self.count(rows) - seen)):
             yield _NUMBER.unpack(key[len(self.prefix) :])[0], _decode(key, row).last
 
     def digests(self, rows: Reader, session: int) -> tuple[bytes, ...]:
-        """By what the commands are known whose answers a session still has."""
+        """Return the digests of the commands whose results the session still stores."""
         state = self._load(rows, session)
         records = () if state is None else state.answers.values()
         return tuple([_encoded(record)[9:17] for record in records])
 
     def count(self, rows: Reader) -> int:
-        """How many sessions there are."""
+        """Return the number of open sessions."""
         return self._counter(rows)[1]
 
     def _key(self, session: int) -> bytes:
         return self.prefix + _NUMBER.pack(session)
 
     def _counter(self, rows: Reader) -> tuple[int, int]:
-        """The highest session number given, and how many sessions there are."""
+        """Return the highest session number assigned and the number of open sessions."""
         if self._counted is not None:
             return self._counted
         key = self._key(0)
@@ -303,7 +308,7 @@ class SessionTable:
         if state is not None:
             return state
         key = self._key(session)
-        row = rows.get(key) if session else None  # row 0 is the counter's
+        row = rows.get(key) if session else None  # row 0 holds the counter
         if row is None:
             return None
         state = _decode(key, row)
@@ -314,23 +319,24 @@ class SessionTable:
 
 
 _Record = list[bytes | tuple[int, Command, Answer]]
-"""One of a session's row, in a list of one: its bytes, or what they will be made of, which is seq,
-command and answer. Rows that follow each other share their records, so each is made once."""
+"""A one-element list holding either an encoded record or the (seq, command, result) to encode it
+from. Successive versions of a row share these lists, so each record is encoded only once.
+"""
 
 
 class _Session:
-    """A session's row, decoded. `answers` holds its records by seq, in the order applied."""
+    """A decoded session row. `answers` maps sequence numbers to records, in the order applied."""
 
     __slots__ = ("answers", "floor", "key")
 
     def __init__(self, key: bytes, floor: int, answers: dict[int, _Record]) -> None:
-        self.key = key  # of the row
-        self.floor = floor  # never falls
+        self.key = key  # the row's key
+        self.floor = floor  # never decreases
         self.answers = answers  # invariant: floor <= seq < floor + window
 
     @property
     def last(self) -> int:
-        """The highest seq used: every seq below the floor was, or was given up."""
+        """The highest sequence number used. Every one below the floor was used or abandoned."""
         return max(self.answers, default=self.floor - 1)
 
     def raise_floor(self, floor: int) -> None:
@@ -345,7 +351,7 @@ class _Session:
 
 
 class _SessionRow:
-    """What a session's row says after one command; see `raft.ports.LateRow`."""
+    """A session's row after one command, encoded on demand. See `raft.ports.LateRow`."""
 
     __slots__ = ("_floor", "_records")
 
@@ -365,7 +371,7 @@ def _encoded(record: _Record) -> bytes:
     data = answer if isinstance(answer, bytes) else answer.encode()
     assert len(data) <= ANSWER_BYTES_MAX, answer
     data = _RECORD.pack(seq, len(data), _digest_of(command)) + data
-    record[0] = data  # in whatever thread: they would all make the same
+    record[0] = data  # safe in any thread, because all compute the same bytes
     return data
 
 

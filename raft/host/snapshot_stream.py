@@ -1,16 +1,16 @@
-"""How a snapshot travels: bounded chunks beside the core, each acknowledged before the next.
+"""The snapshot transfer protocol: size-limited chunks, each acknowledged before the next.
 
-The core only decides *that* a follower needs one (`Ready.send_snapshot`) and takes it once it lies
-staged (`InstallSnapshot`). Between the two, the sender and the receiver here move the bytes:
+The core only decides *that* a follower needs a snapshot (`Ready.send_snapshot`) and accepts it once
+it is staged (`InstallSnapshot`). The sender and receiver in this module move the data:
 
-- Every chunk names its stream and its number. The receiver takes the number it expects, answers a
-  repeated one again, and gives up the stream on any other: so loss, duplication and reordering of
-  frames cost a repeat at worst and never a hole.
-- The sender holds one chunk in flight, repeats it after `reply_seconds`, and gives up after
-  `REPEATS_MAX` silences; the core then probes and, if need be, starts over.
-- A receiver keeps at most one staging; a newer stream replaces it, an older one never.
+- Every chunk carries a stream number and a chunk number. The receiver accepts the chunk it expects,
+  acknowledges a duplicate again, and rejects any other, which ends the stream. Lost, duplicated or
+  reordered frames can therefore cause a retry but never a gap.
+- The sender keeps one chunk in flight, resends it after `reply_seconds`, and gives up after
+  `REPEATS_MAX` timeouts. The core then probes the follower and starts over if necessary.
+- A receiver stages at most one snapshot. Only a newer stream can replace it.
 
-Source: Raft (extended), section 7 (figure 13), with the acknowledgement of a chunk made explicit.
+Source: Raft (extended), section 7 (figure 13), with explicit acknowledgment of each chunk.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ REPEATS_MAX: Final = 5
 
 
 class SnapshotChunk(NamedTuple):
-    """Piece number `number` (from 0) of the stream `stream`; `done` marks the last one."""
+    """One chunk of a snapshot stream. `number` counts from 0, and `done` marks the last chunk."""
 
     source: ReplicaId
     target: ReplicaId
@@ -38,7 +38,7 @@ class SnapshotChunk(NamedTuple):
 
 
 class ChunkReply(NamedTuple):
-    """`expects` is the next number the receiver wants; -1: it gave the stream up."""
+    """A chunk's acknowledgment. `expects` is the next chunk number, or -1 to abort the stream."""
 
     source: ReplicaId
     target: ReplicaId
@@ -47,25 +47,26 @@ class ChunkReply(NamedTuple):
 
 
 class SnapshotReceiver:
-    """Stages the chunks of one stream at a time, and never goes back to an older one.
+    """Stages the chunks of one stream at a time, and never returns to an older stream.
 
-    Streams are ordered by (term, number): a term has one leader, which numbers its streams upwards,
-    over restarts too. So a late or repeated first chunk of an old stream ends no newer one.
+    Streams are ordered by (term, stream number). Each term has one leader, whose stream numbers
+    increase even across restarts. A delayed or duplicate first chunk of an old stream therefore
+    cannot abort a newer one.
     """
 
     def __init__(self, store: StateStore) -> None:
         self._store = store
-        self._stream: tuple[Term, int] = (Term(0), 0)  # the newest that was begun
+        self._stream: tuple[Term, int] = (Term(0), 0)  # the newest stream started
         self._expects = 0
-        self._last = Index(0)  # where the snapshot ends that is being staged
+        self._last = Index(0)  # the last index of the snapshot being staged
         self._staging: Staging | None = None
-        self.staged: SnapshotMeta | None = None  # complete, waits for the core's decision
+        self.staged: SnapshotMeta | None = None  # complete, awaiting the core's decision
 
     def take(self, chunk: SnapshotChunk) -> int:
-        """Stage a chunk and return the number expected next, -1 for a stream given up.
+        """Stage a chunk and return the next expected number, or -1 to reject the stream.
 
         Raises:
-            BadChunk: the bytes are damaged; the caller answers -1 after `abort`.
+            BadChunk: The data is corrupt. The caller must call `abort` and reply with -1.
         """
         stream = (chunk.term, chunk.stream)
         if stream != self._stream:
@@ -85,19 +86,21 @@ class SnapshotReceiver:
         return self._expects
 
     def claim(self) -> Staging:
-        """Hand the complete staging to its installer; the receiver forgets it."""
+        """Return the fully staged snapshot and pass its ownership to the caller."""
         assert self._staging is not None and self.staged is not None
         staging, self._staging, self.staged = self._staging, None, None
         return staging
 
     def reached(self, applied: Index) -> None:
-        """The state has come to `applied` by the log: a stream of no more than that, which its
-        sender may have given up long ago, is of no use, and its rows take room on the disk."""
+        """Abort a partial snapshot if the log has already been applied up to its last index.
+
+        Its sender may have abandoned it long ago, and its rows use disk space.
+        """
         if self._staging is not None and self.staged is None and self._last <= applied:
             self.abort()
 
     def abort(self) -> None:
-        """Drop what is staged, if anything."""
+        """Discard the staged snapshot, if any."""
         staging, self._staging = self._staging, None
         self._expects, self.staged = 0, None
         if staging is not None:
@@ -123,7 +126,7 @@ class SnapshotSender:
         term: Term,
         post: Callable[[SnapshotChunk], None],
     ) -> bool:
-        """Send every chunk; True once the receiver holds them all. Closes the capture."""
+        """Send all chunks, close the capture, and return whether the receiver has all of them."""
         self.stream = stream
         try:
             chunks = iter(capture.chunks(self._chunk_bytes_max))
@@ -148,7 +151,7 @@ class SnapshotSender:
             self._reply = asyncio.get_running_loop().create_future()
             post(chunk)
             try:
-                # Not `wait_for`: before Python 3.12 it may swallow the cancellation of a stream.
+                # Before Python 3.12, `wait_for` could swallow the stream's cancellation.
                 async with asyncio.timeout(self._reply_seconds):
                     expects = await self._reply
             except TimeoutError:
@@ -157,7 +160,7 @@ class SnapshotSender:
         return False
 
     def answered(self, reply: ChunkReply) -> None:
-        """Take the receiver's answer; one to an earlier chunk or stream changes nothing."""
+        """Handle the receiver's reply. Replies to earlier chunks or streams are ignored."""
         waits = self._reply
         if waits is None or waits.done() or reply.stream != self.stream:
             return

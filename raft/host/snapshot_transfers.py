@@ -1,8 +1,8 @@
-"""The snapshots that one replica sends and takes, while the core runs on beside them.
+"""Manages one replica's incoming and outgoing snapshots while the core keeps running.
 
-The core says that a follower needs one, and decides on what has come in whole. `snapshot_stream.py`
-moves the bytes. Here is what lies between: which streams there are, when one is over, and how much
-of the log their followers still need.
+The core decides when a follower needs a snapshot and whether to install a received one, and
+`snapshot_stream.py` moves the data. This module connects the two. It tracks the active streams,
+ends obsolete ones, and determines how much of the log their followers still need.
 """
 
 import asyncio
@@ -30,11 +30,11 @@ log = logging.getLogger("raft.replica")
 
 @dataclass(slots=True)
 class Stream:
-    """A snapshot on its way out. It lives and dies with the leadership that began it.
+    """An outgoing snapshot. It never outlives the leadership that started it.
 
-    Its follower needs the log from `floor` on just when all of it was sent. So it is kept until the
-    follower has come near the end: else the log might be cut meanwhile, and where a group is
-    written to steadily one snapshot would follow the other for ever.
+    The follower needs the log from `floor` onward once the snapshot has been sent, so the stream is
+    kept until the follower has nearly caught up. Otherwise the log could be compacted in the
+    meantime, and under steady writes the follower would need one snapshot after another.
     """
 
     sender: SnapshotSender
@@ -45,14 +45,14 @@ class Stream:
 
 
 class SnapshotTransfers:
-    """Of one replica in one life.
+    """The snapshot transfers of one running replica.
 
     Args:
-        boot: A number no earlier life of this node used; it orders the streams.
-        post: Sends a chunk or its reply, and asks for a turn of the replica.
-        wake: Asks for a turn of the replica.
-        guarded: Does something that stops the replica if it fails.
-        spawn: Runs a task that ends with the replica.
+        boot: The node's boot number, which orders streams across restarts.
+        post: Sends a chunk or a reply, and schedules a turn for the replica.
+        wake: Schedules a turn for the replica.
+        guarded: Runs a function, and stops the replica if it raises.
+        spawn: Starts a task that is cancelled when the replica stops.
     """
 
     __slots__ = (
@@ -81,17 +81,17 @@ class SnapshotTransfers:
         self._loop = asyncio.get_running_loop()
         self.receiver = SnapshotReceiver(store)
         self.streams: dict[ReplicaId, Stream] = {}
-        """By follower."""
+        """The outgoing streams, by follower."""
         self.given_up = 0
-        """How many streams were given up since one was sent whole."""
+        """The number of streams aborted by `give_up` since one last completed."""
         self.stream_number = boot << 32
-        """Of the last one; no earlier life used a higher one."""
+        """The number of the latest stream. No earlier process of this node used a higher one."""
 
-    # Out
+    # Sending
 
     @property
     def floor(self) -> Index | None:
-        """The lowest index from which a follower that gets a snapshot still needs the log."""
+        """The lowest index from which a snapshot's recipient still needs the log, or None."""
         if not self.streams:
             return None
         return min(
@@ -104,8 +104,11 @@ class SnapshotTransfers:
         return progress.match if progress is not None else Index(0)
 
     def send(self, follower: ReplicaId) -> None:
-        """The core asks once each time a follower comes to need one; so whatever stream there is
-        to it still is of no use any more."""
+        """Start a snapshot stream to `follower`.
+
+        The core requests this once each time the follower needs a snapshot, so any existing stream
+        to that follower is obsolete.
+        """
         self._end(follower)
         config = self._core.config
         sender = SnapshotSender(config.snapshot_reply_seconds, config.snapshot_chunk_bytes_max)
@@ -134,22 +137,24 @@ class SnapshotTransfers:
         self._wake()
 
     def answered(self, reply: ChunkReply) -> None:
-        """A follower has taken a chunk, or refused it."""
+        """Pass a follower's chunk reply to its stream."""
         stream = self.streams.get(reply.source)
         if stream is not None:
             stream.sender.answered(reply)
 
     def may_cut(self, index: Index) -> Index:
-        """How much of the log may be cut, of all up to `index`: not what a follower needs next."""
+        """Return the highest index up to `index` that can be compacted despite active streams."""
         for follower, stream in list(self.streams.items()):
             if stream.sent and self._match(follower) >= index:
-                self._end(follower)  # what it still needs is kept for everybody
+                self._end(follower)  # the entries it still needs are retained anyway
         floor = self.floor
         return index if floor is None else min(index, floor)
 
     def give_up(self, floor: Index) -> None:
-        """End the snapshots whose followers need the log from `floor` on or from before; the core
-        then finds out anew what they need."""
+        """Abort the streams whose followers need the log from `floor` or earlier.
+
+        The core then probes those followers again.
+        """
         self.given_up += 1
         for follower, stream in list(self.streams.items()):
             if max(stream.floor, self._match(follower) if stream.sent else 0) <= floor:
@@ -162,14 +167,17 @@ class SnapshotTransfers:
         self._wake()
 
     def end_stale(self) -> None:
-        """End what is over: each stream holds disk space and the log's tail."""
+        """End obsolete streams, which hold disk space and prevent log compaction."""
         for follower, stream in list(self.streams.items()):
             if self._is_over(follower, stream):
                 self._end(follower)
 
     def _is_over(self, follower: ReplicaId, stream: Stream) -> bool:
-        """Whether another term has begun, which takes no chunk of this one, or no member waits for
-        it; or it was sent, and the follower has caught up since, or fallen silent."""
+        """Return whether a stream is obsolete.
+
+        That is the case if the term has changed or the leader no longer tracks the follower. A
+        completed stream is also obsolete once the follower has caught up or stopped responding.
+        """
         progress = self._core.progress.get(follower)
         if progress is None or stream.term != self._core.term:
             return True
@@ -183,14 +191,14 @@ class SnapshotTransfers:
         if stream is not None and stream.task is not None:
             stream.task.cancel()
 
-    # In
+    # Receiving
 
     def take(self, chunk: SnapshotChunk) -> None:
-        """Stage a chunk, and let the core decide on the snapshot once it is whole."""
+        """Stage a chunk, and pass the snapshot to the core once it is complete."""
         if chunk.term < self._core.term:
             return
         if self.receiver.staged is not None:
-            return  # the core has decided on it, and the turn that carries it out is yet to come
+            return  # the core has already decided, and the next turn will act on it
         try:
             expects = self.receiver.take(chunk)
         except BadChunk as error:
@@ -203,12 +211,12 @@ class SnapshotTransfers:
         relief = self._store.relief
         if relief is None:
             self._post(reply)
-        else:  # the next chunk comes when the disk has room for it
+        else:  # backpressure: delay the reply until the disk has caught up
             relief.add_done_callback(lambda _: self._guarded(partial(self._post, reply)))
         self._offer_staged(chunk)
 
     def _offer_staged(self, last: SnapshotChunk) -> None:
-        """Let the core decide on a snapshot that this chunk has made whole, if it has."""
+        """Step `InstallSnapshot` if this chunk completed the snapshot."""
         if self.receiver.staged is not None:
             whole = InstallSnapshot(last.source, self._id, last.term, self.receiver.staged)
             self._guarded(partial(self._core.step, whole, self._loop.time()))

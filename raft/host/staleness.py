@@ -1,18 +1,18 @@
-"""How old the state that a replica shows may be, for reads that may be stale within a bound.
+"""Tracks an upper bound on a replica's staleness, for bounded-staleness reads.
 
-No clocks are compared. A replica notes the moment *a*, on its own clock, at which it asks for a
-read index; the leader confirms by heartbeats sent later that it led when the question came in
-(`raft/core/reads.py`). So everything that anybody was told of before *a* lies at or below the index
-that comes back, and once that is applied here, this replica shows a state that was complete at
-*a*: its age is the time since then, however long the messages took on their way.
+No clocks are compared between nodes. A replica records the time *a*, on its own clock, at which it
+requests a read index. The leader confirms through later heartbeats that it was still the leader
+when the request arrived (`raft/core/reads.py`). Every write acknowledged before *a* is therefore at
+or below the returned index. Once the replica has applied that index, its state includes all of
+those writes, so its age is at most the time since *a*, regardless of message delays.
 
-Every read barrier answers this question, too. Where none comes, a follower asks once in
-`REFRESH_SECONDS`, patiently: question and answer travel with regular heartbeats. So when the
-leader is gone, each replica can tell how long ago a leader with a majority answered it, and a read
-with a wider bound is still served.
+Every read barrier updates this bound. In addition, a follower piggybacks a request on regular
+heartbeats every `REFRESH_SECONDS`. If the leader is lost, each replica thus knows when a leader
+with a quorum last confirmed its state, and can still serve reads that allow that much staleness.
 
-A clock may run slow: the measured age is widened by `RATE_DRIFT`. One that stands still while the
-machine is suspended is beyond it; then the age counts the time awake (docs/data-model.md says so).
+The measured age is increased by `RATE_DRIFT` to allow for a slow clock. This does not cover a clock
+that stops while the machine is suspended; the age then excludes the time suspended (see
+docs/data-model.md).
 """
 
 from math import inf
@@ -23,38 +23,38 @@ from raft.types import Index
 
 REFRESH_SECONDS: Final = 0.8
 RATE_DRIFT: Final = 0.1
-"""By how much of the true time a clock may be slow; one that is slower is broken."""
+"""Maximum fraction of real time by which a clock is assumed to run slow."""
 CONFIRMED_MAX: Final = 64
-"""Answers that wait to be applied; a replica whose disk stands still gets more all the time."""
+"""Maximum number of confirmations waiting to be applied. They accumulate if the disk stalls."""
 
 
 class Staleness:
-    """Of one replica in one life: what was on disk may be of any age, so it begins with none."""
+    """The staleness of one running replica. It is unknown at startup, as stored data may be old."""
 
     def __init__(self) -> None:
-        self._as_of = -inf  # what is applied was complete at this moment, in loop seconds
-        self._asked: dict[bytes, float] = {}  # context -> when
-        self._patient: bytes | None = None  # the question asked for this alone
+        self._as_of = -inf  # the applied state was up to date at this event loop time
+        self._asked: dict[bytes, float] = {}  # context -> time of the request
+        self._patient: bytes | None = None  # the context of the pending piggybacked request
         self._refresh_at = -inf
-        self._confirmed: list[tuple[Index, float]] = []  # waits until the index is applied
+        self._confirmed: list[tuple[Index, float]] = []  # (read index, time), not yet applied
 
     def age(self, now: float) -> float:
-        """At most so many seconds ago the applied state was complete; infinite if unknown."""
+        """Return an upper bound on the applied state's age in seconds, or infinity if unknown."""
         return (now - self._as_of) / (1 - RATE_DRIFT)
 
     def is_due(self, now: float) -> bool:
-        """Whether to ask the leader again, patiently."""
+        """Return whether it is time for the next piggybacked request."""
         return self._patient is None and now >= self._refresh_at
 
     def asked(self, context: bytes, now: float, *, patient: bool = False) -> None:
-        """A read index is asked for; call it before the question leaves."""
+        """Record a read index request. Call this before the request is sent."""
         self._asked[context] = now
         if patient:
             self._patient = context
             self._refresh_at = now + REFRESH_SECONDS
 
     def answered(self, read: ReadState, applied: Index) -> None:
-        """An answer, or a refusal (index 0), has come."""
+        """Record the result of a request. Index 0 is a rejection."""
         if read.context == self._patient:
             self._patient = None
         asked_at = self._asked.pop(read.context, None)
@@ -65,10 +65,10 @@ class Staleness:
         else:
             self._confirmed.append((read.index, asked_at))
             if len(self._confirmed) > CONFIRMED_MAX:
-                del self._confirmed[::2]  # nothing is applied: whoever comes after them says more
+                del self._confirmed[::2]  # safe to thin out: later confirmations supersede these
 
     def applied(self, index: Index) -> None:
-        """The state holds everything up to `index`."""
+        """Record that the state machine has applied all entries up to `index`."""
         if self._confirmed:
             waiting = []
             for needed, asked_at in self._confirmed:

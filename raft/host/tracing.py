@@ -1,7 +1,8 @@
-"""What a replica tells of single entries on their way, to whoever traces them; as a rule nobody.
+"""Hooks for tracing individual log entries through a replica.
 
-A replica has no tracer unless tracing is on, and then asks it a few times a *turn*, not an entry:
-what a trace costs is paid by what is traced. A tracer only watches: nothing here decides anything.
+A replica has a tracer only if tracing is enabled. It calls the tracer a few times per *turn*, not
+per entry, so only traced operations pay for tracing. A tracer only observes and never affects the
+replica's behavior.
 """
 
 import asyncio
@@ -15,34 +16,36 @@ if TYPE_CHECKING:  # Clients import this module for its limits, and do not need 
     from raft.host.snapshot_stream import ChunkReply, SnapshotChunk
 
 TRACES_MAX: Final = 16
-"""Traced operations of one frame, and traced entries that one message names; more go untraced."""
+"""Maximum number of traced operations per frame and traced entries per message. Any others are not
+traced.
+"""
 CONTEXT_CHARACTERS_MAX: Final = 64
 
 Traces = tuple[tuple[Index, str], ...]
-"""Entries of one message that are traced: each one's index, and a W3C `traceparent`."""
+"""The traced entries of one message, as pairs of an index and a W3C `traceparent`."""
 
 
 class EntryTracer(Protocol):
-    """Told of one replica's entries as they pass. Each call returns at once and never raises."""
+    """Observes one replica's entries. Its methods must not block or raise."""
 
     def placed(self, id: EntryId, commands: Sequence[bytes]) -> None:
-        """Commands were put into the log as one entry, by this replica as the leader."""
+        """Record that this replica, as leader, appended the commands as one entry."""
         ...
 
     def sending(self, message: "AnyMessage") -> Traces:
-        """A message leaves; returns which of its entries are traced."""
+        """Record an outgoing message and return its traced entries."""
         ...
 
     def taken(self, content: "AnyMessage | SnapshotChunk | ChunkReply", traces: Traces) -> None:
-        """A message came from another replica, with what its sender traces of it."""
+        """Record an incoming message and the traces that its sender attached."""
         ...
 
     def saving(self, entries: Sequence[Entry], saved: "asyncio.Future[None]") -> None:
-        """Entries are on their way to the disk; `saved` tells when they are there."""
+        """Record that entries are being written. `saved` resolves when they are durable."""
         ...
 
     def committed(self, entries: Sequence[Entry]) -> None:
-        """Entries are committed and durable here: they wait to be applied."""
+        """Record that entries are committed, locally durable and waiting to be applied."""
         ...
 
     def applying(self, entries: Sequence[Entry]) -> None: ...
@@ -50,5 +53,5 @@ class EntryTracer(Protocol):
     def applied(self, entries: Sequence[Entry]) -> None: ...
 
     def abandoned(self, because: str) -> None:
-        """What this replica had begun as a leader is not known to end here."""
+        """Record that this replica will not learn the outcome of the entries it proposed."""
         ...
