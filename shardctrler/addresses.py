@@ -1,4 +1,4 @@
-"""Tell a transport's address book which nodes the controller's directory lists at each address."""
+"""Updates a transport's address book from the controller's directory."""
 
 from labrpc.address_book import AddressBook
 from shardctrler.types import Directory

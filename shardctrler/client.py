@@ -1,9 +1,9 @@
-"""The controller's client: it finds the leader among the endpoints, and asks until it is answered.
+"""The controller's client, which finds the leader and retries requests until they are answered.
 
-A change is carried out at most once, however often it is sent. For that the client opens a session,
-makes one change at a time, and gives each a number in the session, which stays the same through all
-repetitions. If the client gives a change up, a request that is still on its way may yet carry it
-out, but only until the next change is applied: from then on the controller refuses its number.
+A change is applied at most once, however often it is sent. The client opens a session, makes one
+change at a time, and gives each change a sequence number that stays the same across retries. If the
+client abandons a change, an in-flight request may still apply it, but only until the next change is
+applied. After that, the controller rejects the old sequence number.
 """
 
 import asyncio
@@ -89,9 +89,9 @@ from shardctrler.types import (
 log = logging.getLogger(__name__)
 
 TIMEOUT_SECONDS: Final = 10.0
-"""How long a request may take in all if its caller does not say."""
+"""The default timeout for a request, including retries."""
 ATTEMPT_SECONDS: Final = 1.0
-"""How long to wait for one replica before another is asked."""
+"""Time to wait for one replica before trying another."""
 WATCH_SECONDS: Final = 10.0
 CLOSE_SECONDS: Final = 1.0
 PAUSE_SECONDS_MIN: Final = 0.02
@@ -99,18 +99,18 @@ PAUSE_SECONDS_MAX: Final = 1.0
 
 
 class ControllerClient:
-    """A client of the controller. `close` it, so that its session need not expire.
+    """A client of the controller. Call `close` to release its session.
 
-    Every method raises `Unavailable` if nobody could answer in time. Changes may also raise
-    `OutcomeUnknown`, `SessionRefused` and `ChangeRefused`; the last is `ConfigChanged` if `expect`
-    was given and is no longer the newest configuration.
+    Every method raises `Unavailable` if no replica responds in time. Changes may also raise
+    `OutcomeUnknown`, `SessionRefused` and `ChangeRefused`. If `expect` is given and is not the
+    number of the newest configuration, they raise its subclass `ConfigChanged`.
 
-    The controller's replicas may move to other nodes. So the client also asks all nodes that are
-    registered in the newest view: each has a replica, or knows where one may be.
+    The controller's replicas can move to other nodes, so the client also tries every node
+    registered in the newest view. Each node either has a replica or can suggest where to find one.
 
     Args:
-        endpoints: Where replicas of the controller, or nodes, answer clients; at least one.
-        rng: Decides which endpoint to ask first, and how long to pause.
+        endpoints: The client addresses of controller replicas or other nodes. Must not be empty.
+        rng: Chooses the first endpoint and the backoff jitter.
     """
 
     def __init__(
@@ -126,7 +126,7 @@ class ControllerClient:
         self._transport = transport
         self._book = book_of(transport)
         self.turned_away = ""
-        """What a node said last that had no room for this client; "" after a later reply."""
+        """The last rejection by a node that was at capacity, or "" after a later reply."""
         self._rejections = Rejections()
         self._seeds = tuple(endpoints)
         self._endpoints = list(endpoints)
@@ -135,26 +135,26 @@ class ControllerClient:
         self._loop = asyncio.get_running_loop()
         self._next = rng.randrange(len(self._endpoints))
         self._leader: Address | None = None  # see `leader`
-        self._watched: tuple[bytes, View] | None = None  # the last answer to a watch
-        self._session = 0  # 0: none is open
+        self._watched: tuple[bytes, View] | None = None  # the last watch response
+        self._session = 0  # 0 if no session is open
         self._seq = 0
         self._one_change_at_a_time = asyncio.Lock()
 
     @property
     def leader(self) -> Address | None:
-        """Who probably leads: the replica that answered last, or was named by another one.
+        """The probable leader, or None if unknown.
 
-        None if nobody is known to lead.
+        This is the replica that last responded successfully, or one named in a redirect.
         """
         return self._leader
 
     @property
     def endpoints(self) -> tuple[Address, ...]:
-        """Whom this client may ask: those it was given, and every node it has learnt of."""
+        """The addresses that this client tries: the initial endpoints and all discovered nodes."""
         return tuple(self._endpoints)
 
     async def close(self) -> None:
-        """Close the session, unless that takes too long: then it expires by itself."""
+        """Close the session. If that times out, the session expires later."""
         session, self._session = self._session, 0
         if not session:
             return
@@ -165,27 +165,27 @@ class ControllerClient:
         except ShardCtrlerError as error:
             log.debug("could not close session %d, leaving it to expire: %s", session, error)
 
-    # Reading
+    # Reads
 
     async def newest(self, *, timeout: float | None = None) -> View:
-        """The newest configuration, and where groups and nodes are now; linearizable."""
+        """Return the newest configuration and the current directory. The read is linearizable."""
         return await self._view(NEWEST, timeout)
 
     async def query(
         self, number: int | None = None, *, timeout: float | None = None
     ) -> ShardConfig:
-        """A configuration by its number; linearizable.
+        """Return the configuration with this number. The read is linearizable.
 
-        It is the newest one for None, for a negative number, and for one beyond the newest.
+        If `number` is None, negative or beyond the newest configuration, return the newest.
         """
         asked = NEWEST if number is None or number < 0 else number
         return (await self._view(asked, timeout)).config
 
     async def config(self, number: ConfigNumber, *, timeout: float | None = None) -> ShardConfig:
-        """Exactly this configuration of the history.
+        """Return exactly the configuration with this number.
 
         Raises:
-            NoSuchConfig: the newest one has a lower number.
+            NoSuchConfig: The configuration does not exist yet.
         """
         config = (await self._view(number, timeout)).config
         if config.number != number:
@@ -193,9 +193,9 @@ class ControllerClient:
         return config
 
     async def watch(self, seen: View, *, seconds: float = WATCH_SECONDS) -> View:
-        """Wait for a view that is newer than `seen`; after `seconds` return the present one.
+        """Wait for a view newer than `seen`, or return the current view after `seconds`.
 
-        This is not linearizable: a change made a moment ago may come only with the next watch.
+        This is not linearizable. A very recent change may appear only in the next call.
         """
         watch = Watch(seen.config.number, seen.directory.version, int(seconds * 1000))
         deadline = self._deadline(seconds + self._timeout_seconds)
@@ -204,16 +204,16 @@ class ControllerClient:
         if not payload:
             return seen
         if self._watched is not None and payload == self._watched[0]:
-            return self._watched[1]  # an older server says the same each time
+            return self._watched[1]  # older servers resend an unchanged view
         view = self._learnt(_decoded_view(payload))
         self._watched = (payload, view)
         return view
 
     async def access(self, known: Access = NO_ACCESS, *, timeout: float | None = None) -> Access:
-        """The table of users; linearizable.
+        """Return the user table. The read is linearizable.
 
         Args:
-            known: The one that the caller has, so that it need not be sent again.
+            known: The caller's current table, which is not sent again if it is up to date.
         """
         payload = await self._ask(ACCESS, encode_known(known.version), self._deadline(timeout))
         if not payload:
@@ -223,15 +223,15 @@ class ControllerClient:
         except BadConfig as error:
             raise Unavailable(f"cannot decode the controller's response: {error}") from error
 
-    # Changing
+    # Changes
 
     async def set_access(
         self, table: bytes, *, expected: int, timeout: float | None = None
     ) -> Access:
-        """Replace the table of users, if the present one has the version `expected`.
+        """Replace the user table if its current version is `expected`.
 
         Raises:
-            AccessChanged: it has another one.
+            AccessChanged: The table has another version.
         """
         version = await self.change(SetAccess(expected, table), timeout=timeout)
         return Access(version, table)
@@ -243,10 +243,10 @@ class ControllerClient:
         expect: ConfigNumber | None = None,
         timeout: float | None = None,
     ) -> ConfigNumber:
-        """Let groups take part. Each of them must have said itself that it has the uuid given here.
+        """Add groups to the configuration. Each group's UUID must come from the group itself.
 
         Returns:
-            The number of the configuration that this made.
+            The number of the new configuration.
         """
         return await self.change(Join(tuple(groups)), expect=expect, timeout=timeout)
 
@@ -257,9 +257,10 @@ class ControllerClient:
         expect: ConfigNumber | None = None,
         timeout: float | None = None,
     ) -> ConfigNumber:
-        """Let groups take part no more.
+        """Remove groups from the configuration.
 
-        A group that is down can leave, too. Its shards get to their new owners once it is back.
+        A group can be removed while it is down. Its shards migrate to their new owners when it
+        returns.
         """
         return await self.change(Leave(tuple(gids)), expect=expect, timeout=timeout)
 
@@ -271,9 +272,9 @@ class ControllerClient:
         expect: ConfigNumber | None = None,
         timeout: float | None = None,
     ) -> ConfigNumber:
-        """Give one shard to one group; the next join or leave may undo it.
+        """Assign a shard to a group. The next join or leave may reassign it.
 
-        If the group owns the shard already, that succeeds and makes no new configuration.
+        If the group already owns the shard, this succeeds without creating a configuration.
         """
         return await self.change(Move(shard, gid), expect=expect, timeout=timeout)
 
@@ -286,26 +287,26 @@ class ControllerClient:
         uuid: GroupUuid = NO_UUID,
         timeout: float | None = None,
     ) -> None:
-        """Tell the controller who a group's members are now.
+        """Report a group's current members to the controller.
 
         Args:
-            version: Grows with every change of the members.
-            uuid: The uuid of the group that says so. The update is refused if the gid means another
-                group by now.
+            version: The membership version, which increases with every membership change.
+            uuid: The reporting group's UUID. The update is rejected if the gid now refers to
+                another group.
         """
         await self.change(UpdateMembers(gid, version, tuple(members), uuid), timeout=timeout)
 
     async def register_node(
         self, node: NodeId, addresses: NodeAddresses, *, timeout: float | None = None
     ) -> None:
-        """Tell the controller where a node listens now."""
+        """Report a node's current addresses to the controller."""
         await self.change(RegisterNode(node, addresses), timeout=timeout)
 
     async def forget_node(self, node: NodeId, *, timeout: float | None = None) -> None:
         """Forget a permanently lost node and its placement state.
 
-        The controller refuses while any known group has a member on the node. If the caller dies
-        between the two changes, healing resets the state.
+        The controller rejects this while any known group has a member on the node. If the caller
+        dies between the two changes, self-healing resets the state.
         """
         await self.change(ForgetNode(node), timeout=timeout)
         await self.set_node_states(lambda _: {node: NodeState.ACTIVE}, timeout=timeout)
@@ -321,7 +322,7 @@ class ControllerClient:
 
         Args:
             decide: Returns the states to record, given the current directory. It is called again
-                after every attempt, until it asks for nothing new.
+                after every attempt, until it requests no further change.
             migrated: Also record that the migration is complete; see `node_states.py`.
         """
 
@@ -336,11 +337,11 @@ class ControllerClient:
         *,
         timeout: float | None = None,
     ) -> ReplicationFactors:
-        """Have the controller remember how many copies groups are to have; see
-        `replication_factor.py`.
+        """Update the replication factors stored in the controller. See `replication_factor.py`.
 
         Args:
-            decide: Makes the new wishes of those that are there. It may be called more than once.
+            decide: Returns the new factors, given the current ones. It may be called more than
+                once.
         """
 
         def differs(view: View) -> Adopt | None:
@@ -351,14 +352,13 @@ class ControllerClient:
         return replication_factors_in((await self._remembered(differs, timeout)).directory)
 
     async def let_grow(self, by_itself: bool, *, timeout: float | None = None) -> None:
-        """Have the controller remember whether new nodes are given work by themselves; see
-        `growth.py`."""
+        """Enable or disable automatic scale-out to new nodes. See `growth.py`."""
         await self._remembered(lambda view: set_auto_grow_command(view, by_itself), timeout)
 
     async def _remembered(
         self, differs: Callable[[View], Adopt | None], timeout: float | None
     ) -> View:
-        """Look again until what is to be remembered is there: another change may come first."""
+        """Read the view and apply `differs` until it returns None, retrying after conflicts."""
         deadline = self._deadline(timeout)
         while (left := deadline - self._loop.time()) > 0:
             view = await self.newest(timeout=left)
@@ -379,8 +379,12 @@ class ControllerClient:
         expect: ConfigNumber | None = None,
         timeout: float | None = None,
     ) -> ConfigNumber:
-        """Carry out a change exactly once; returns the newest configuration's number after it (of
-        `SetAccess`, the version of the table)."""
+        """Apply a change exactly once.
+
+        Returns:
+            The number of the newest configuration after the change, or for `SetAccess`, the new
+            version of the user table.
+        """
         deadline = self._deadline(timeout)
         try:
             async with asyncio.timeout_at(deadline):
@@ -417,25 +421,27 @@ class ControllerClient:
                 raise error
 
     async def _open_session(self, deadline: float) -> int:
-        """Open a session; returns its number. If the answer is lost, the session expires unused."""
+        """Open a session and return its number. If the reply is lost, the session expires
+        unused.
+        """
         try:
             payload = await self._ask(CHANGE, encode_command(OpenSession()), deadline)
             answer = _decoded_answer(payload)
-        except OutcomeUnknown as unknown:  # there may be a session, but the change was not sent
+        except OutcomeUnknown as unknown:  # a session may exist, but the change was not sent
             raise Unavailable(f"cannot open a controller session: {unknown}") from unknown
         error = error_of(answer)
         if error is not None:
             raise Unavailable(str(error)) from error
         return answer.facts[0]
 
-    # Asking
+    # Requests and retries
 
     async def _view(self, number: int, timeout: float | None) -> View:
         payload = await self._ask(QUERY, encode_query(Query(number)), self._deadline(timeout))
         return self._learnt(_decoded_view(payload))
 
     def _learnt(self, view: View) -> View:
-        """From here on, ask the nodes of this view, too, and expect them at their addresses."""
+        """Add the view's nodes to the endpoints and to the address book, and return the view."""
         if self._book is not None:
             record_addresses(self._book, view.directory)
         nodes = view.directory.nodes.values()
@@ -454,7 +460,7 @@ class ControllerClient:
         attempt_seconds: float = ATTEMPT_SECONDS,
         attempts: "_Attempts | None" = None,
     ) -> bytes:
-        """Ask one replica after the other, the presumed leader first, until one has the answer."""
+        """Try the endpoints in turn, starting with the probable leader, until one succeeds."""
         if attempts is None:
             attempts = _Attempts()
         while True:
@@ -482,7 +488,7 @@ class ControllerClient:
     async def _attempt(
         self, to: Address, method: str, body: bytes, seconds: float, attempts: "_Attempts"
     ) -> Reply | None:
-        """Ask one replica; None if no reply came that can be used."""
+        """Send one request to one replica. Return None if there is no usable reply."""
         reply: Reply | None = None
         try:
             reply = decode_reply(await self._transport.call(to, method, body, timeout=seconds))
@@ -499,14 +505,15 @@ class ControllerClient:
             self._rejections.refused(to, refused, self._loop.time())
             older = method == WATCH_CHANGES and refused.code == "UNIMPLEMENTED"
             if method == ACCESS and refused.code == "UNIMPLEMENTED":
-                return Reply(Status.OK)  # no table is made while a node of an older version is here
+                return Reply(Status.OK)  # no user table can exist while an older node is present
             if refused.code == "INVALID_ARGUMENT":
-                if attempts.may_be_done and method == CHANGE:  # an earlier one may have known it
+                # an earlier replica may have applied it
+                if attempts.may_be_done and method == CHANGE:
                     raise OutcomeUnknown(
                         f"an earlier attempt got no response, and the retry failed: {refused}"
                     ) from refused
                 raise ChangeRefused(Code.BAD_COMMAND) from refused
-            # An error inside the server may have come after the proposal.
+            # An internal server error may have occurred after the proposal.
             attempts.may_be_done |= refused.code == "INTERNAL"
             attempts.last = f"{to}: {refused}"
             if refused.code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
@@ -519,7 +526,7 @@ class ControllerClient:
             attempts.may_be_done = True
             attempts.last = f"{to}: invalid reply: {bad}"
             return None
-        if reply is None:  # the server is of a version that does not know the call for news
+        if reply is None:  # an older server does not support `WATCH_CHANGES`
             return await self._attempt(to, WATCH, body, seconds, attempts)
         self._rejections.responded()
         self.turned_away = ""
@@ -528,7 +535,7 @@ class ControllerClient:
         return reply
 
     def _look_elsewhere(self, asked: Address, reply: Reply | None, attempts: "_Attempts") -> None:
-        """Choose whom to ask next: the leader that a reply names, each once; else the next one."""
+        """Choose the next endpoint: follow a leader hint not yet tried, or else go round-robin."""
         attempts.fruitless += 1
         hint = Address("")
         if reply is not None and reply.status is Status.NOT_LEADER:
@@ -537,8 +544,8 @@ class ControllerClient:
             attempts.hints.append(hint)
             self._leader = hint
             return
-        # If the replica that was named is of no use either, do not ask the one that named it again:
-        # it may have stopped, and name the same leader for ever.
+        # If the hinted leader failed too, skip the replica that gave the hint. It may have stopped
+        # and would then name the same leader forever.
         misled = bool(attempts.hints)
         attempts.hints.clear()
         if misled or self._leader in (None, self._endpoints[self._next]):
@@ -550,19 +557,19 @@ class ControllerClient:
 
 
 class _Attempts:
-    """What the attempts of one request have shown so far."""
+    """The retry state of one request."""
 
     def __init__(self) -> None:
-        self.may_be_done = False  # whether one was handed over and got no definite answer
-        self.fruitless = 0  # how many brought no result
-        self.hints: list[Address] = []  # leaders that replicas have named, one after the other
+        self.may_be_done = False  # whether an attempt was sent but got no definite response
+        self.fruitless = 0  # the number of failed attempts
+        self.hints: list[Address] = []  # the current chain of leader hints
         self.last = "none"
-        self.denied = ""  # why whoever asks has no right to it, if a replica said so
+        self.denied = ""  # the reason, if a replica denied permission
 
     def pause(self, rng: Random) -> float:
-        """How long to wait before the next attempt: a random time below a bound that doubles.
+        """Return the delay before the next attempt, using exponential backoff with full jitter.
 
-        So clients that failed together do not come back together.
+        The jitter keeps clients that failed together from retrying together.
         """
         doublings = min(self.fruitless, 16)
         return rng.uniform(0, min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2**doublings))

@@ -1,7 +1,7 @@
-"""Configurations, directories and views as bytes: msgpack arrays behind a leading format byte.
+"""Serialization of configurations, directories and views as versioned msgpack arrays.
 
-The encoding is canonical: equal values have equal bytes, on every replica. When bytes are read, the
-type and range of every field is checked.
+The encoding is canonical: equal values produce equal bytes on every replica. Decoding checks the
+type and range of every field.
 """
 
 from collections.abc import Callable, Mapping
@@ -26,12 +26,12 @@ from shardctrler.types import (
 FORMAT: Final = 1
 INTEGER_MAX: Final = 2**63 - 1
 UUID_BYTES: Final = 16
-TEXT_BYTES_MAX: Final = 256  # a node's name or an address
+TEXT_BYTES_MAX: Final = 256  # limit for a node name or an address
 _Value = TypeVar("_Value")
 
 
 class BadConfig(Exception):
-    """Bytes that are damaged, nonsense, or of another format; the message says what is wrong."""
+    """The data is corrupt, invalid or in another format. The message gives the reason."""
 
 
 def encode_config(config: ShardConfig) -> bytes:
@@ -39,7 +39,7 @@ def encode_config(config: ShardConfig) -> bytes:
 
 
 def decode_config(data: bytes) -> ShardConfig:
-    """Raises: BadConfig."""
+    """Decode a configuration, or raise `BadConfig`."""
     return _config(fields(data))
 
 
@@ -48,7 +48,7 @@ def encode_group(record: GroupRecord) -> bytes:
 
 
 def decode_group(data: bytes) -> GroupRecord:
-    """Raises: BadConfig."""
+    """Decode a group record, or raise `BadConfig`."""
     return _group(fields(data, 3))
 
 
@@ -57,7 +57,7 @@ def encode_addresses(addresses: NodeAddresses) -> bytes:
 
 
 def decode_addresses(data: bytes) -> NodeAddresses:
-    """Raises: BadConfig."""
+    """Decode a node's addresses, or raise `BadConfig`."""
     return _addresses(fields(data, 3))
 
 
@@ -66,7 +66,7 @@ def encode_access(access: Access) -> bytes:
 
 
 def decode_access(data: bytes) -> Access:
-    """Raises: BadConfig."""
+    """Decode the user table and its version, or raise `BadConfig`."""
     version, table = fields(data, 2)
     if type(table) is not bytes:
         raise BadConfig("the user table must be bytes")
@@ -84,7 +84,7 @@ def encode_view(view: View) -> bytes:
 
 
 def decode_view(data: bytes) -> View:
-    """Raises: BadConfig."""
+    """Decode a view, or raise `BadConfig`."""
     config, version, groups, nodes = fields(data, 4)
     directory = Directory(
         integer(version),
@@ -94,13 +94,14 @@ def decode_view(data: bytes) -> View:
     return View(_config(sequence(config)), directory)
 
 
-# Reading, field by field. `commands.py` uses these functions, too.
+# Field decoders, also used by `commands.py`
 
 
 def fields(data: bytes, count: int | None = None) -> list[Any]:
-    """The fields behind the format byte; exactly `count`, if that is given.
+    """Return the fields after the format byte. If `count` is given, require exactly that many.
 
-    Raises: BadConfig.
+    Raises:
+        BadConfig: The data is invalid or in another format.
     """
     try:
         unpacked = msgpack.unpackb(data, use_list=True, strict_map_key=True)
@@ -126,7 +127,7 @@ def sequence(value: object, count: int | None = None) -> list[Any]:
 def mapping(
     value: object, count: int, entry: Callable[[list[Any]], tuple[Any, _Value]]
 ) -> dict[Any, _Value]:
-    """A dict of rows with `count` fields each; their keys must differ."""
+    """Decode rows of `count` fields each into a dict, rejecting duplicate keys."""
     rows = [entry(sequence(row, count)) for row in sequence(value)]
     result = dict(rows)
     if len(result) != len(rows):
@@ -183,7 +184,7 @@ def _config_fields(config: ShardConfig) -> list[Any]:
         list(config.previous),
         _infos_fields(config.departed),
     ]
-    if not config.abandoned and not config.lost:  # true of nearly every configuration
+    if not config.abandoned and not config.lost:  # the common case
         return common
     return [*common, list(config.abandoned), list(config.lost)]
 

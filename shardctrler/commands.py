@@ -1,9 +1,9 @@
-"""The commands in the controller's log, its answers to them, and how both are encoded.
+"""The commands in the controller's log, their results, and the encoding of both.
 
-A command is a msgpack array `[format, kind, [field, ...]]`. The type and range of every field is
-checked when a command is read: by the server that takes it from a client, and again by each replica
-that applies it. Only gids and shards that are out of range are let through here: the state machine
-refuses them, with an answer that says why.
+A command is a msgpack array `[format, kind, [field, ...]]`. The type and range of every field are
+checked by the server that receives the command, and again by each replica that applies it. Only
+out-of-range gids and shards pass the decoder, so that the state machine can reject them with a
+specific error.
 """
 
 from enum import IntEnum
@@ -32,15 +32,17 @@ from shardctrler.types import ConfigNumber, GroupMember, NodeAddresses, ShardId,
 FORMAT: Final = 1
 COMMAND_BYTES_MAX: Final = 256 * 1024
 ACCESS_BYTES_MAX: Final = 192 * 1024
-"""Of a table of users."""
+"""Maximum size of the user table."""
 _LOWEST: Final = -(2**63)
 NO_UUID: Final = GroupUuid(b"")
-NO_NUMBER: Final = -1  # on the wire: no configuration number is expected
+NO_NUMBER: Final = -1  # encodes `expect=None`
 
 
 class JoiningGroup(NamedTuple):
-    """A group that is to take part. Whoever asks for that must have learnt `uuid` from the group
-    itself, so that a gid never comes to mean two groups."""
+    """A group to add to the configuration.
+
+    The caller must get `uuid` from the group itself, so that a gid never refers to two groups.
+    """
 
     gid: GroupId
     uuid: GroupUuid
@@ -49,88 +51,100 @@ class JoiningGroup(NamedTuple):
 
 
 class Join(NamedTuple):
-    """Let groups take part; shards move to them until all own equally many."""
+    """Add groups and rebalance the shards evenly across all groups."""
 
     groups: tuple[JoiningGroup, ...]
 
 
 class Leave(NamedTuple):
-    """Let groups take part no more; their shards go to those that stay."""
+    """Remove groups and reassign their shards to the remaining ones."""
 
     gids: tuple[GroupId, ...]
 
 
 class Move(NamedTuple):
-    """Give one shard to one group. If the group owns it already, that succeeds without a change."""
+    """Assign a shard to a group. This is a successful no-op if the group already owns it."""
 
     shard: ShardId
     gid: GroupId
 
 
 class UpdateMembers(NamedTuple):
-    """Tell who a group's members are now. The highest version counts, in whatever order updates
-    come. The same update again succeeds."""
+    """Record a group's current members.
+
+    The highest version wins regardless of arrival order, and repeating an update succeeds.
+    """
 
     gid: GroupId
     version: int
     members: tuple[GroupMember, ...]
     uuid: GroupUuid = NO_UUID
-    """The group that says so. The update is refused if the gid means another group by now."""
+    """The reporting group's UUID. The update is rejected if the gid now refers to another group."""
 
 
 class Recover(NamedTuple):
-    """A group has lost its majority: from here on its gid means the group `uuid`, which is born
-    from what one survivor holds. Only this command and `Abandon` change what a gid means. Only an
-    operator gives them, explicitly."""
+    """Rebind the gid of a group that lost its quorum to a new group created from one survivor.
+
+    Only this command and `Abandon` change which group a gid refers to, and only an operator issues
+    them.
+    """
 
     gid: GroupId
-    expected: GroupUuid  # which group the gid means so far; refused if it means another one
-    uuid: GroupUuid  # the new group's, never used before
-    member: GroupMember  # where the new group is born
+    expected: GroupUuid  # the gid's current UUID; the command is rejected if it differs
+    uuid: GroupUuid  # the new group's UUID, which must be unused
+    member: GroupMember  # the new group's bootstrap node
 
 
 class Abandon(NamedTuple):
-    """A group is lost with all its replicas. It takes part no more, and its gid never means a group
-    again. Its shards begin anew, empty, except those that another group still holds."""
+    """Remove a group that has lost all of its replicas, and retire its gid permanently.
+
+    Its shards restart empty, except those whose data another group still holds.
+    """
 
     gid: GroupId
     expected: GroupUuid
     kept: tuple[tuple[ShardId, GroupId], ...]
-    """Shards of the lost group that had not reached it, with the groups that still hold them."""
+    """Shards that had not yet migrated to the lost group, with the groups that still hold them."""
     lost: tuple[ShardId, ...]
-    """Shards that other groups own by now, and that had not reached them from the lost group."""
+    """Shards now owned by other groups that had not yet migrated from the lost group."""
 
 
 class Adopt(NamedTuple):
-    """Take over a configuration that the controller has lost, as nodes still know it.
+    """Restore a configuration that the controller lost but that nodes still know.
 
-    This is needed if the controller's own group lost its majority, and goes on from a survivor that
-    lacked some entries. The view's configuration follows the survivor's newest one, or is that very
-    one if none is missing. Only `shardkv ctl recover` gives this command."""
+    `shardkv ctl recover` uses this after the controller's own group was recovered from a survivor
+    that lacked some entries. The view's configuration must directly follow the survivor's newest
+    one, or equal it if none is missing. The command also writes metadata records to the directory
+    (see `replication_factor.py`).
+    """
 
     view: View
 
 
 class RegisterNode(NamedTuple):
-    """Where a node listens now. Replaces what it said before."""
+    """Record a node's current addresses, replacing any earlier ones."""
 
     node: NodeId
     addresses: NodeAddresses
 
 
 class ForgetNode(NamedTuple):
-    """Forget a node that is gone for good. Refused while any known group has a member there. If the
-    node lives after all, it registers again."""
+    """Forget a permanently lost node.
+
+    This is rejected while any known group has a member on the node. If the node is in fact alive,
+    it registers again.
+    """
 
     node: NodeId
 
 
 class SetAccess(NamedTuple):
-    """Replace the table of who may do what. The controller keeps it and does not look into it.
+    """Replace the user table, which the controller stores without interpreting it.
 
-    Refused unless `expected` is the version of the table that is there (0: none is). So two who
-    change it at once do not undo each other's changes. The new version is that of the directory,
-    which the change raises: it never falls, not even after a recovery (`recovery_marker.py`)."""
+    The command is rejected unless `expected` is the current table's version, or 0 if there is none,
+    so concurrent updates cannot overwrite each other. The new version is the directory version
+    after the change, which never decreases, even after a recovery (see `recovery_marker.py`).
+    """
 
     expected: int
     table: bytes
@@ -151,10 +165,11 @@ Change = (
 
 
 class Request(NamedTuple):
-    """A change, to be carried out exactly once.
+    """A change to be applied exactly once.
 
-    `seq` counts the session's changes from 1. The client no longer waits for answers to those below
-    `floor`. If `expect` is given, the change is refused unless that is the newest configuration.
+    `seq` numbers the session's changes from 1. The client is no longer waiting for results below
+    `floor`. If `expect` is given, the change is rejected unless it is the number of the newest
+    configuration.
     """
 
     session: int
@@ -165,23 +180,26 @@ class Request(NamedTuple):
 
     @property
     def digest(self) -> bytes:
-        """8 bytes that tell this change from another one that has the same session and number."""
+        """An 8-byte digest that detects a different change with the same session and `seq`."""
         return digest(_packed([_change_fields(self.change), _expect_field(self.expect)]))
 
 
 class OpenSession(NamedTuple):
-    """Open a session; the answer holds its number."""
+    """Open a session. The result contains its number."""
 
 
 class CloseSession(NamedTuple):
-    """The client will not come back with this session."""
+    """Close a session that the client will not use again."""
 
     session: int
 
 
 class ExpireSessions(NamedTuple):
-    """Forget sessions that were idle for long. Each is named with the highest `seq` that it had
-    used when it was found idle; if it has used a higher one since, it stays."""
+    """Expire idle sessions.
+
+    Each session is listed with its highest `seq` at the time it was found idle, and is kept if it
+    has used a higher one since.
+    """
 
     idle: tuple[tuple[int, int], ...]
 
@@ -190,30 +208,32 @@ Command = Request | OpenSession | CloseSession | ExpireSessions
 
 
 class Code(IntEnum):
-    """The kinds of answers. They are stored in sessions and sent to clients, so a number always
-    keeps its meaning. The comments say what the answer's `facts` hold."""
+    """Result codes. They are stored in sessions and sent to clients, so values must not change.
 
-    # Done, now or before: (newest configuration's number), (the session opened), or (the version of
-    # the table of users).
+    The comments describe the contents of `Answer.facts`.
+    """
+
+    # Success, now or on an earlier attempt: (newest configuration number), (new session number) or
+    # (user table version).
     OK = 0
-    # Refusals. Final, and recorded in the session like any other answer.
-    CONFIG_CHANGED = 1  # (newest configuration's number): another one was expected
+    # Rejections. They are final, and are recorded in the session like any other result.
+    CONFIG_CHANGED = 1  # (newest configuration number): `expect` did not match
     GROUP_ID_OUT_OF_RANGE = 2  # (gid)
     ALREADY_JOINED = 3  # (gid)
-    UUID_DIFFERS = 4  # (gid): it means another group, or another gid has the uuid
+    UUID_DIFFERS = 4  # (gid): the gid or the UUID belongs to another group
     TOO_MANY_GROUPS = 5  # (limit)
     NO_MEMBERS = 6  # (gid)
     UNKNOWN_GROUP = 7  # (gid)
     LAST_GROUP = 8  # (gid)
     SHARD_OUT_OF_RANGE = 9  # (shard, highest shard)
-    NOTHING_ASKED = 10  # (): an empty list, or a gid twice
-    OLD_MEMBERSHIP = 11  # (gid, the version known)
-    BAD_COMMAND = 12  # (): no server should have taken this command
-    UUID_CHANGED = 13  # (gid): it means another group by now
-    NODE_IS_MEMBER = 14  # (gid): the node has a member of this group, as far as is known
-    HISTORY_DIFFERS = 15  # (configuration's number): another one has it, or it does not follow
-    ACCESS_CHANGED = 16  # (version): another table of users was expected
-    # The session refuses the request. Never recorded.
+    NOTHING_ASKED = 10  # (): an empty list or a duplicate gid
+    OLD_MEMBERSHIP = 11  # (gid, current version)
+    BAD_COMMAND = 12  # (): the server should not have accepted this command
+    UUID_CHANGED = 13  # (gid): the gid now refers to another group
+    NODE_IS_MEMBER = 14  # (gid): the directory lists a member of this group on the node
+    HISTORY_DIFFERS = 15  # (configuration number): it conflicts with the history
+    ACCESS_CHANGED = 16  # (user table version): `expected` did not match
+    # Session errors. They are never recorded.
     SESSION_EXPIRED = 20  # ()
     SEQUENCE_STALE = 21  # ()
     SEQUENCE_OVER_WINDOW = 22  # (window)
@@ -222,19 +242,19 @@ class Code(IntEnum):
 
 
 class Answer(NamedTuple):
-    """The controller's answer to one command: a code and a few whole numbers."""
+    """The result of one command: a code and a few integers."""
 
     code: Code
     facts: tuple[int, ...] = ()
 
 
 def encode_answer(answer: Answer) -> bytes:
-    """An answer as bytes: 64 at most, since sessions record it."""
+    """Encode a result. It must fit in 64 bytes, because sessions store it."""
     return _packed([int(answer.code), list(answer.facts)])
 
 
 def decode_answer(data: bytes) -> Answer:
-    """Raises: BadConfig."""
+    """Decode a result, or raise `BadConfig`."""
     code, facts = fields(data, 2)
     try:
         known = Code(integer(code))
@@ -244,7 +264,7 @@ def decode_answer(data: bytes) -> Answer:
 
 
 class _Kind(IntEnum):
-    """The kinds of commands and changes. The numbers are stored, so they never change."""
+    """The kinds of commands and changes. The values are stored on disk and must not change."""
 
     REQUEST = 1
     OPEN_SESSION = 2
@@ -276,12 +296,12 @@ def encode_command(command: Command) -> bytes:
 
 
 def decode_command(data: bytes) -> Command:
-    """Read a command.
+    """Decode a command.
 
     Raises:
-        StopReplica: it is of a newer format or kind; a replica that guessed, or passed it over,
-            would differ from the others.
-        BadConfig: it is not a command.
+        StopReplica: The command has a newer format or kind. A replica that guessed or skipped it
+            would diverge from the others.
+        BadConfig: The data is not a valid command.
     """
     if len(data) > 1 and data[0] == 0x93 and FORMAT < data[1] < 0x80:
         raise StopReplica(f"command has format {data[1]}, but this version reads format {FORMAT}")
@@ -387,8 +407,11 @@ def _change(kind_and_body: list[Any]) -> Change:
 
 
 def _stop_if_newer(kind: object) -> None:
-    """No leader lets a kind in that it does not know. So where one stands in a log, the leader was
-    of a newer version, and others have carried the command out."""
+    """Raise `StopReplica` if `kind` is newer than this version.
+
+    A leader never accepts a kind that it does not know. Such a command in the log therefore came
+    from a newer leader, and other replicas have applied it.
+    """
     if type(kind) is int and kind > max(_Kind):
         raise StopReplica(
             f"command has kind {kind}, but this version supports only kinds up to {max(_Kind)}"

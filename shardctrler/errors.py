@@ -1,16 +1,17 @@
-"""What can go wrong with a request to the controller.
+"""The errors of controller requests.
 
-`retriable`: the same request may succeed if it is sent again later.
+If `retriable` is true, the same request may succeed later.
 
 ShardCtrlerError
-├── ChangeRefused       the change is against the rules: nothing was changed, and repeating is vain
-│   ├── ConfigChanged   the configuration is no longer the expected one: look again, then decide
-│   └── AccessChanged   the same of the table of users
-├── NoSuchConfig        the history is not that long yet
-├── SessionRefused      the controller will not take this request of this session
-├── Unavailable         nobody could take the request in time: it certainly was not done
-│   └── Rejected        the nodes belong to another cluster, or speak another protocol version
-└── OutcomeUnknown      it was sent, and whether it was done cannot be known
+├── ChangeRefused       the change is invalid; nothing changed, and a retry will not help
+│   ├── ConfigChanged   the configuration is not the expected one; reread it before retrying
+│   └── AccessChanged   the same for the user table
+├── NotAllowed          the caller lacks permission
+├── NoSuchConfig        the configuration does not exist yet
+├── SessionRefused      the session is expired or rejects this sequence number
+├── Unavailable         no replica accepted the request in time; it was definitely not applied
+│   └── Rejected        the nodes belong to another cluster or use another protocol version
+└── OutcomeUnknown      the request was sent and may or may not have been applied
 """
 
 from shardctrler.commands import Answer, Code
@@ -18,13 +19,13 @@ from shardctrler.types import ConfigNumber
 
 
 class ShardCtrlerError(Exception):
-    """Base of everything that the controller and its client raise on purpose."""
+    """The base class of all errors that the controller and its client raise deliberately."""
 
     retriable = False
 
 
 class ChangeRefused(ShardCtrlerError):
-    """The change is against the rules; nothing was changed. `code` says which rule."""
+    """The change was rejected and nothing changed. `code` gives the reason."""
 
     def __init__(self, code: Code, facts: tuple[int, ...] = ()) -> None:
         super().__init__(_MESSAGES[code].format(*facts))
@@ -32,11 +33,11 @@ class ChangeRefused(ShardCtrlerError):
 
 
 class NotAllowed(ShardCtrlerError):
-    """Whoever asked has no right to this; nothing was changed."""
+    """The caller lacks permission for the request. Nothing changed."""
 
 
 class ConfigChanged(ChangeRefused):
-    """Another change came first; `number` is that of the newest configuration."""
+    """Another change was applied first. `number` is the newest configuration's number."""
 
     def __init__(self, number: ConfigNumber) -> None:
         super().__init__(Code.CONFIG_CHANGED, (number,))
@@ -44,7 +45,7 @@ class ConfigChanged(ChangeRefused):
 
 
 class AccessChanged(ChangeRefused):
-    """Somebody else replaced the table of users first; `version` is that of the present one."""
+    """Another client replaced the user table first. `version` is the table's current version."""
 
     def __init__(self, version: int) -> None:
         super().__init__(Code.ACCESS_CHANGED, (version,))
@@ -52,7 +53,7 @@ class AccessChanged(ChangeRefused):
 
 
 class NoSuchConfig(ShardCtrlerError):
-    """The history is not that long yet; `newest` is the number of its last configuration."""
+    """The configuration does not exist yet. `newest` is the newest configuration's number."""
 
     retriable = True
 
@@ -62,8 +63,10 @@ class NoSuchConfig(ShardCtrlerError):
 
 
 class SessionRefused(ShardCtrlerError):
-    """The session is forgotten, or does not take a request of this number. This attempt did
-    nothing. `code` says which it is."""
+    """The session has expired or rejects this sequence number, as `code` indicates.
+
+    This attempt had no effect.
+    """
 
     def __init__(self, code: Code, facts: tuple[int, ...] = ()) -> None:
         super().__init__(_MESSAGES[code].format(*facts))
@@ -71,21 +74,22 @@ class SessionRefused(ShardCtrlerError):
 
 
 class Unavailable(ShardCtrlerError):
-    """Nobody could take the request in time. It was certainly not done."""
+    """No replica accepted the request in time. It was definitely not applied."""
 
     retriable = True
 
 
 class Rejected(Unavailable):
-    """The nodes keep rejecting this client's handshake. The request was not done."""
+    """The nodes keep rejecting this client's handshake. The request was not applied."""
 
     retriable = False
 
 
 class OutcomeUnknown(ShardCtrlerError):
-    """The request was sent and its answer never came: it may have been done, or may yet be.
+    """The request was sent but got no response. It may have been applied, or may be later.
 
-    Not retriable: the client has repeated it within its session for as long as it was allowed to.
+    This is not retriable, because the client has already retried within its session until the
+    timeout.
     """
 
 
@@ -120,7 +124,7 @@ _MESSAGES = {
 
 
 def error_of(answer: Answer) -> ShardCtrlerError | None:
-    """The error that an answer stands for; None if it is OK."""
+    """Return the error for a result, or None if it is OK."""
     code, facts = answer
     if code is Code.OK:
         return None

@@ -23,7 +23,7 @@ def cluster_level(directory: Directory) -> int:
 
 
 def raise_level_command(view: View, level: int) -> Adopt:
-    """Return the next command on the way to `level`. Read the view again to see its effect.
+    """Return the next command toward `level`. Read the view again to see its effect.
 
     The level must not rise if a node has registered since `view` was read. `Adopt` replaces an
     existing record only if the directory is unchanged, but it adds a new record in any case. The

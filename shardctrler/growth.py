@@ -1,9 +1,8 @@
-"""Whether nodes that join are given work by themselves: an operator's word, which the controller
-remembers.
+"""The automatic scale-out setting: whether new nodes are given groups without an operator.
 
-It stands in the directory like the wishes for copies, and for the same reasons
-(`replication_factor.py`). A cluster that nobody has told anything goes on as it is: an older
-version made it.
+It is stored in a reserved directory record, for the same reasons as the replication factors
+(`replication_factor.py`). A cluster without the record was created by an older version and does not
+scale out automatically.
 """
 
 from typing import Final
@@ -18,13 +17,13 @@ _BY_ITSELF, _BY_HAND = 1, 2
 
 
 def auto_grow_enabled(directory: Directory) -> bool:
-    """Whether the cluster founds groups on new nodes by itself."""
+    """Return whether the cluster automatically creates groups on new nodes."""
     note = directory.groups.get(_GROWTH)
     return note is not None and note.version == _BY_ITSELF
 
 
 def set_auto_grow_command(view: View, by_itself: bool) -> Adopt | None:
-    """The command by which the controller remembers it; None if it does."""
+    """Return the command that stores the setting, or None if it already has this value."""
     number = _BY_ITSELF if by_itself else _BY_HAND
     config, directory = view
     note = directory.groups.get(_GROWTH)

@@ -1,22 +1,23 @@
-"""The controller's state machine: the history of configurations, and where groups and nodes are
-(pure).
+"""The controller's state machine: the configuration history and the directory.
 
-A change of groups or shards makes one new configuration, numbered one higher, from the newest one
-and nothing else. A page of the history never changes (invariant S6). (What changes nothing, or only
-where groups and nodes are, makes none.) A refusal changes nothing but the session that records it.
-All of this is decided here, in the order of the log. So if two administrators act at once, their
-changes are put in an order, and each of them is told what became of theirs.
+Each change to the groups or shards creates one new configuration, with the next number, derived
+only from the newest one. Existing configurations never change (invariant S6). A no-op, or a change
+that only affects the directory, creates no configuration. A rejected change only updates the
+session that records the rejection.
 
-The rows:
+All decisions are made here, in log order. Concurrent changes by two administrators are therefore
+serialized, and each receives the outcome of their own change.
+
+Key layout:
 
 ===================  ====================================================
 key                  value
 ===================  ====================================================
 m                    format, newest number, directory version, number of shards
 c, u64 number        a configuration
-g, u64 gid           a `GroupRecord`, also of groups that have left
+g, u64 gid           a `GroupRecord`, including for groups that have left
 n, node              a `NodeAddresses`
-a                    the table of users, an `Access`
+a                    the user table, an `Access`
 s...                 the session table
 ===================  ====================================================
 """
@@ -85,11 +86,12 @@ from shardctrler.types import (
 )
 
 GROUPS_MAX: Final = 256
-"""Groups that may take part at once."""
+"""Maximum number of groups in a configuration."""
 SHARDS_MAX: Final = 16_384
 SESSIONS_SKIPPED: Final = 2**32
-"""If the state goes back to an earlier one, this many session numbers are skipped: more than can
-have been given since. So none is given twice."""
+"""Number of session numbers skipped when an earlier state is restored. It exceeds the number that
+can have been assigned since, so none is reused.
+"""
 
 _FORMAT: Final = 1
 _META: Final = b"m"
@@ -107,16 +109,16 @@ _SESSION_CODES: Final = {
 
 
 class ControllerMachine:
-    """The controller's state on one replica; a `raft.host.rsm.Machine`.
+    """The controller's state on one replica. Implements `raft.host.rsm.Machine`.
 
-    `view` mirrors the newest rows, and changes in the same step of the loop as they do.
+    `view` caches the newest state, and is updated in the same event loop callback as the rows.
 
     Args:
-        nshards: The number of shards, fixed when the cluster is created. Rows that were written for
-            another number are refused.
+        nshards: The number of shards, fixed when the cluster is created. Stored state with a
+            different number is rejected.
         last_may_leave: Whether the last group may leave, which parks every shard. The labs need
-            that; a store refuses it.
-        groups_max: How many groups may take part at once.
+            this, but the store does not allow it.
+        groups_max: The maximum number of groups in a configuration.
     """
 
     def __init__(
@@ -136,10 +138,10 @@ class ControllerMachine:
     # Reading
 
     def config(self, number: int | None = None) -> ShardConfig:
-        """A page of the history.
+        """Return the configuration with this number.
 
-        It is the newest one for None, for a negative number (as `Query(-1)` in the labs), and for
-        one beyond the newest.
+        If `number` is None, negative (like `Query(-1)` in the labs) or beyond the newest
+        configuration, return the newest.
         """
         newest = self.view.config
         if number is None or not 0 <= number < newest.number:
@@ -151,7 +153,7 @@ class ControllerMachine:
         return decode_config(row)
 
     def garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
-        """There is no garbage: the history is kept for ever."""
+        """Return no garbage, because the history is kept forever."""
         return ()
 
     def reload(self, rows: Reader) -> None:
@@ -167,7 +169,7 @@ class ControllerMachine:
         self.on_change()
 
     def survey_sessions(self) -> dict[int, int]:
-        """Each session, and the highest `seq` that it has used."""
+        """Return the highest `seq` that each session has used."""
         return dict(self.sessions.survey(self._rows)) if self._rows is not None else {}
 
     def _read_view(self, rows: Reader, meta: bytes) -> View:
@@ -196,8 +198,10 @@ class ControllerMachine:
     # Applying
 
     def apply(self, index: Index, command: bytes, rows: Rows) -> Answer:
-        """Apply one command. Raises StopReplica if it is of a newer format or kind, and nothing
-        else."""
+        """Apply one command and return its result.
+
+        The only exception raised is `StopReplica`, for a command with a newer format or kind.
+        """
         try:
             decoded = decode_command(command)
         except BadConfig:
@@ -242,7 +246,7 @@ class ControllerMachine:
         if isinstance(decided, Answer):
             return decided
         if isinstance(request.change, SetAccess):
-            # Before whoever watches the view is woken, since they ask for the table then.
+            # Update the table before waking the watchers, which will then request it.
             self.access = Access(decided.directory.version, request.change.table)
             rows.put(_ACCESS, encode_access(self.access))
         self._store(decided, rows)
@@ -252,8 +256,7 @@ class ControllerMachine:
             self.sessions.skip(rows, SESSIONS_SKIPPED)
         return Answer(Code.OK, (decided.config.number,))
 
-    # What would become of the view by a change: a refusal, or the next view. These methods change
-    # nothing.
+    # Evaluating changes. Each method returns a rejection or the next view, without side effects.
 
     def _outcome(self, change: Change) -> Answer | View:
         match change:
@@ -356,22 +359,22 @@ class ControllerMachine:
             return self.view
         return self._with_directory(nodes={n: at for n, at in nodes.items() if n != node})
 
-    # When a group has lost its majority. Two groups never serve the same shards, because a gid
-    # always means the same uuid. The next two commands break that rule, on purpose and in the open.
-    # This keeps them as safe as they can be:
+    # Recovery of a group that has lost its quorum. Normally two groups never serve the same shard,
+    # because a gid always refers to the same UUID. The next two commands deliberately break that
+    # rule, with these safeguards:
     #
-    # - Each compares the uuid that the gid means, and changes it, in one log. If two operators
-    #   recover a group from two survivors, one of them is refused before any group was born for it.
-    # - Each makes a numbered configuration. Every group takes the configurations in order, through
-    #   its own log. The new group serves nothing before it has taken this one
-    #   (`StoreMachine.is_named`): so not before it has caught up with every move that was decided
-    #   while its survivor was behind.
-    # - A replica of the former group learns from the directory that its gid means another group,
-    #   and falls silent (`RecoveryService`). Its frames carry the old uuid, which no new replica
-    #   accepts.
+    # - Each is a compare-and-set on the gid's UUID in the controller's log. If two operators
+    #   recover a group from different survivors, one is rejected before its group is created.
+    # - Each creates a numbered configuration, and every group applies configurations in order
+    #   through its own log. The new group serves nothing until it has applied this one
+    #   (`StoreMachine.is_named`), so it first catches up with every shard move that its survivor
+    #   missed.
+    # - A replica of the old group learns from the directory that its gid refers to another group,
+    #   and stops (`RecoveryService`). Its frames carry the old UUID, which new replicas reject.
     #
-    # One thing depends on the operator's word: that the other replicas are gone. If an old majority
-    # is alive, and only cut off from the controller, it serves until it hears of this.
+    # One assumption rests on the operator: that the other replicas are really gone. If an old
+    # majority is alive and only partitioned from the controller, it keeps serving until it learns
+    # of the recovery.
 
     def _recover(self, wish: Recover) -> Answer | View:
         config, directory = self.view
@@ -379,15 +382,15 @@ class ControllerMachine:
         if known is None or known.uuid == RETIRED:
             return Answer(Code.UNKNOWN_GROUP, (wish.gid,))
         if known.uuid == wish.uuid:
-            return self.view  # said again
+            return self.view  # a repeated command
         if known.uuid != wish.expected:
             return Answer(Code.UUID_CHANGED, (wish.gid,))
         if wish.uuid == RETIRED or any(
             record.uuid == wish.uuid for record in directory.groups.values()
         ):
             return Answer(Code.UUID_DIFFERS, (wish.gid,))
-        # Version 0, since versions are log indexes: the former group may have told one that is
-        # higher than any that its survivor has.
+        # Reset the version to 0. Versions are log indexes, and the old group may have reported one
+        # beyond the end of the survivor's log.
         record = GroupRecord(wish.uuid, 0, (wish.member,))
         view = self._with_directory(groups={**directory.groups, wish.gid: record})
         return _next_view(view, config.shards, list(config.groups))
@@ -434,12 +437,11 @@ class ControllerMachine:
             after.directory,
         )
 
-    # When the controller itself has lost its majority. The survivor may lack configurations that
-    # groups have taken already, and that clients route by. If such a number were used again, for
-    # another configuration, those who know the first and those who know the second would disagree
-    # for ever; or, worse, two groups could get the same shard. So before anything new is decided,
-    # the configurations that are known elsewhere are taken over, one by one. And the directory's
-    # versions and the session numbers that the lost entries may have used are skipped.
+    # Recovery of the controller's own group. The survivor may lack configurations that groups have
+    # already applied and that clients use for routing. Reusing such a number for a different
+    # configuration would cause permanent disagreement, and could give one shard to two groups. So
+    # before any new change, the configurations known elsewhere are adopted one by one. The
+    # directory versions and session numbers that the lost entries may have used are skipped.
 
     def _adopt(self, known: View) -> Answer | View:
         config, directory = known
@@ -469,14 +471,14 @@ class ControllerMachine:
         groups: Mapping[GroupId, GroupRecord] | None = None,
         nodes: Mapping[NodeId, NodeAddresses] | None = None,
     ) -> View:
-        """The view with the same configuration, and with other groups or nodes in the directory."""
+        """Return the view with the next directory version and the given groups or nodes."""
         config, directory = self.view
         groups = directory.groups if groups is None else groups
         nodes = directory.nodes if nodes is None else nodes
         return View(config, Directory(directory.version + 1, groups, nodes))
 
     def _store(self, view: View, rows: Rows) -> None:
-        """Make `view` the present one, and write the rows that differ."""
+        """Make `view` the current view, and write the rows that changed."""
         config, directory = view
         before = self.view
         if view == before:
@@ -499,8 +501,7 @@ class ControllerMachine:
 
 
 def count_of_rows(rows: Reader) -> int | None:
-    """For how many shards the controller's rows were written; None if there are none yet, or of a
-    newer format."""
+    """Return the stored number of shards, or None if there is no state or its format is newer."""
     meta = rows.get(_META)
     if meta is None or len(meta) != _META_ROW.size or meta[0] != _FORMAT:
         return None
@@ -509,9 +510,9 @@ def count_of_rows(rows: Reader) -> int | None:
 
 
 def dry_run(view: View, change: Change) -> Answer | View:
-    """What would become of a change if the controller were asked now: a refusal, or the next view.
+    """Return the rejection or the next view that `change` would produce, without applying it.
 
-    The controller decides by the view alone, so anybody who has that can tell.
+    The controller decides from the view alone, so any client with the view can predict the result.
     """
     machine = ControllerMachine(len(view.config.shards))
     machine.view = view
@@ -521,21 +522,22 @@ def dry_run(view: View, change: Change) -> Answer | View:
 def rewrite_restored_rows(
     rows: Rows, groups: Mapping[GroupId, GroupInfo], nodes: Mapping[NodeId, NodeAddresses]
 ) -> ShardConfig | None:
-    """Make the rows of a restored controller name the groups and nodes of the new cluster.
+    """Rewrite a restored controller's state to refer to the groups and nodes of the new cluster.
 
-    The whole history stays, with its numbers and owners. One configuration is added in which
-    nothing moves. Its number is new to the restored state, and so the shards can begin a new epoch
-    of versions with it (see `shardkv/statemachine/shard.py`). A group that is not in `groups` had
-    left before the backup, and nothing of it was restored. It counts as given up: no group can join
-    under its gid, and nobody waits to hear what it holds.
+    The whole history is kept, with its numbers and owners. One configuration is added in which no
+    shard moves. Its number is new to the restored state, so the shards can use it to start a new
+    version epoch (see `shardkv/statemachine/shard.py`).
+
+    A group that is not in `groups` left before the backup and was not restored. It is treated as
+    abandoned: no group can join with its gid, and no group waits for its data.
 
     Args:
-        rows: The controller's rows as they were in the backup; they are changed.
-        groups: The groups that were restored, each born anew under another uuid.
+        rows: The controller's rows from the backup. They are modified in place.
+        groups: The restored groups, each re-created with a new UUID.
         nodes: The nodes of the new cluster. All others are forgotten.
 
     Returns:
-        The configuration that was added; None if the controller had none.
+        The added configuration, or None if the controller had no configurations.
     """
     meta = rows.get(_META)
     if meta is None:
@@ -559,9 +561,10 @@ def rewrite_restored_rows(
     rows.put(_META, _META_ROW.pack(form, number, version + 1, nshards))
     for key, row in list(rows.range(b"g", b"h")):
         record, gid = decode_group(row), GroupId(_NUMBER.unpack(key[1:])[0])
-        if is_metadata_record(gid):  # whoever restores says anew how many copies there are to be
+        if is_metadata_record(gid):  # the restore sets the replication factors again
             rows.delete(key)
-            # They had skipped versions, so those do not say what this controller was taught.
+            # Writing these records skipped versions, so the version cannot show whether a recovery
+            # completed. Store an explicit marker instead (`recovery_marker.py`).
             rows.put(b"g" + _NUMBER.pack(NOTE), encode_group(GroupRecord(RETIRED, 0, ())))
             continue
         info = groups.get(gid, GroupInfo(RETIRED, ()))
@@ -579,7 +582,7 @@ def _reborn(gid: GroupId, info: GroupInfo, groups: Mapping[GroupId, GroupInfo]) 
 
 
 def _balanced(config: ShardConfig, groups: list[GroupId]) -> tuple[GroupId, ...]:
-    """The owners after the shards of `config` were spread over these groups; see `balance`."""
+    """Return the shard owners after rebalancing `config` across `groups`. See `balance`."""
     return balance(config.shards, groups, _holders(config))
 
 
@@ -588,7 +591,7 @@ def _holders(config: ShardConfig) -> tuple[GroupId, ...]:
 
 
 def _next_view(view: View, shards: tuple[GroupId, ...], taking_part: list[GroupId]) -> View:
-    """The view with the next configuration, which has every group's addresses as known now."""
+    """Return the view with the next configuration, using each group's current addresses."""
     config, directory = view
     known = {gid: _info(directory, gid) for gid in directory.groups}
     return View(
@@ -605,4 +608,4 @@ def _config_key(number: int) -> bytes:
 
 
 def _nobody_watches() -> None:
-    """What `on_change` is until a server waits for changes of the view."""
+    """Do nothing. This is the default `on_change` until a server sets its own."""

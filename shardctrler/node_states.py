@@ -1,9 +1,9 @@
-"""The placement state of each node, as the controller replicates it (pure).
+"""The placement state of each node (active, cordoned or draining), stored in the controller.
 
-Format. The states are stored in the directory, in records of retired groups, like the replication
-factor (`replication_factor.py`). Every released version applies, snapshots and recovers such
-records without interpreting them, so controller replicas of different versions stay identical and a
-cluster can be rolled back. A new kind of command would stop the older replicas instead.
+**Format.** The states are stored in the directory, in records of retired groups, like the
+replication factor (`replication_factor.py`). Every released version applies, snapshots and recovers
+such records without interpreting them, so controller replicas of different versions stay identical
+and a cluster can be rolled back. A new kind of command would stop the older replicas instead.
 
 ====================================  =========================================================
 gid                                   version
@@ -15,9 +15,9 @@ gid                                   version
 A record cannot name its node as a member, because older versions would then refuse to forget the
 node. A node without a record is active. Records are reset, never deleted.
 
-Concurrency. `Adopt` replaces a record only if the directory still has the version that the writer
-read, which makes it a compare-and-set. If the version differs, it only adds records that do not
-exist yet. `ControllerClient.set_node_states` therefore reads and decides again until nothing is
+**Concurrency.** `Adopt` replaces a record only if the directory still has the version that the
+writer read, which makes it a compare-and-set. If the version differs, it only adds records that do
+not exist yet. `ControllerClient.set_node_states` therefore reads and decides again until nothing is
 left to change.
 """
 
@@ -40,15 +40,16 @@ class NodeState(Enum):
 
     ACTIVE = 0
     CORDONED = 1
-    """The node keeps what it has and is given nothing more."""
+    """The node keeps its replicas and leaderships but receives no new ones."""
     DRAINING = 2
-    """As cordoned, and its replicas are being moved to active nodes."""
+    """The node is cordoned, and its replicas are being moved to active nodes."""
     DRAINED = 3
     """The drain has finished: no group has a member on the node."""
     VACATED = 4
     """Drained implicitly, by `ctl replace` or under a release that recorded no states. The operator
-    did not ask to keep the node empty, so a command may still name it as a target, and healing
-    uses it if a lost replica has nowhere else to go. Either makes it active again."""
+    did not ask to keep the node empty, so a command may still name it as a target, and self-healing
+    uses it if a lost replica has nowhere else to go. Either makes it active again.
+    """
 
     @property
     def label(self) -> str:
@@ -57,7 +58,7 @@ class NodeState(Enum):
 
     @property
     def refuses_replicas(self) -> bool:
-        """Whether a new replica is refused even if an operator names the node."""
+        """Whether a new replica is rejected even if an operator names the node."""
         return self not in (NodeState.ACTIVE, NodeState.VACATED)
 
     @property
@@ -117,8 +118,10 @@ def set_states_command(
 
 
 def states_set_by(command: Adopt) -> dict[str, NodeState] | None:
-    """Return the states that a command gives to registered nodes, or None if it has another
-    purpose than `set_states_command`."""
+    """Return the states that a command sets for registered nodes.
+
+    Return None if the command was not built by `set_states_command`.
+    """
     directory = command.view.directory
     if not directory.groups or min(directory.groups) < _MIGRATED:
         return None

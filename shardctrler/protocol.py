@@ -1,7 +1,7 @@
-"""What a client and a replica of the controller tell each other: the bodies of the `ctrl.*` calls.
+"""The request and reply bodies of the controller's `ctrl.*` RPCs.
 
-The answer to every call is `[format, status, payload]`. If the status is not OK, it tells the
-client whether the request may have been done, and perhaps where to ask next.
+Every reply is `[format, status, payload]`. A status other than OK tells the client whether the
+request may have been applied, and may name the replica to try next.
 """
 
 from enum import IntEnum
@@ -13,19 +13,21 @@ from shardctrler.codec import BadConfig, fields, integer
 from shardctrler.types import ConfigNumber
 
 QUERY: Final = "ctrl.query"
-"""Read a configuration, linearizably. `Query` -> a view."""
+"""Linearizable read of a configuration. Takes a `Query` and returns a view."""
 WATCH: Final = "ctrl.watch"
-"""Wait until there is a newer view than the client's, or for a while. `Watch` -> a view."""
+"""Long poll for a view newer than the client's. Takes a `Watch` and returns a view."""
 WATCH_CHANGES: Final = "ctrl.news"
-"""As `WATCH`, but the answer is empty if there is nothing newer. A view names every node, and every
-node asks all the time: together they would be sent the square of their number. Older servers do not
-know this call, and are asked for `WATCH`."""
+"""Like `WATCH`, but the payload is empty if nothing changed. A view lists every node and every node
+polls continuously, so `WATCH` traffic is quadratic in the number of nodes. Clients fall back to
+`WATCH` on older servers.
+"""
 CHANGE: Final = "ctrl.change"
-"""Carry out a command. A command as `commands.py` encodes it -> an `Answer`."""
+"""Apply a command. Takes a command encoded by `commands.py` and returns an `Answer`."""
 ACCESS: Final = "ctrl.access"
-"""Read the table of users, linearizably. The version that the client has -> an `Access`, or nothing
-if that is the newest. (Each change of it also raises the directory's version, so `WATCH_CHANGES`
-tells when to ask.) A server that does not know this call keeps no table."""
+"""Linearizable read of the user table. Takes the client's version and returns an `Access`, or an
+empty payload if that version is current. Every change to the table also raises the directory
+version, so `WATCH_CHANGES` signals when to call this. A server without this RPC has no user table.
+"""
 
 FORMAT: Final = 1
 NEWEST: Final = -1
@@ -33,13 +35,13 @@ WAIT_SECONDS_MAX: Final = 30.0
 
 
 class Query(NamedTuple):
-    """Which configuration is asked for: a number, or `NEWEST`, as is one beyond the newest."""
+    """A request for a configuration. `NEWEST`, or a number beyond it, selects the newest."""
 
     number: int
 
 
 class Watch(NamedTuple):
-    """What the client knows already, and how long it would wait for news."""
+    """The versions that the client already has, and how long to wait for a newer view."""
 
     number: ConfigNumber
     directory_version: int
@@ -47,12 +49,12 @@ class Watch(NamedTuple):
 
 
 class Status(IntEnum):
-    """What became of a request. The comments say what the payload is."""
+    """The outcome of a request. The comments describe the payload."""
 
-    OK = 0  # what was asked for
-    NOT_LEADER = 1  # the leader's address for clients, b"" if unknown. Nothing was done
-    UNAVAILABLE = 2  # b"". Nothing was done; perhaps no replica can do it right now
-    UNKNOWN = 3  # b"". The request was proposed, and may have been done or may yet be
+    OK = 0  # the result
+    NOT_LEADER = 1  # the leader's client address, or b"" if unknown; not applied
+    UNAVAILABLE = 2  # b""; not applied, and other replicas may be unavailable too
+    UNKNOWN = 3  # b""; proposed, and may have been applied or may be later
 
 
 class Reply(NamedTuple):
@@ -65,7 +67,7 @@ def encode_query(query: Query) -> bytes:
 
 
 def decode_query(data: bytes) -> Query:
-    """Raises: BadConfig."""
+    """Decode a query, or raise `BadConfig`."""
     return Query(integer(fields(data, 1)[0], NEWEST))
 
 
@@ -74,7 +76,7 @@ def encode_watch(watch: Watch) -> bytes:
 
 
 def decode_watch(data: bytes) -> Watch:
-    """Raises: BadConfig."""
+    """Decode a watch request, or raise `BadConfig`."""
     number, version, wait_ms = fields(data, 3)
     wait_ms_max = int(WAIT_SECONDS_MAX * 1000)
     return Watch(ConfigNumber(integer(number)), integer(version), integer(wait_ms, 0, wait_ms_max))
@@ -85,7 +87,7 @@ def encode_known(version: int) -> bytes:
 
 
 def decode_known(data: bytes) -> int:
-    """The version of the table that a client has. Raises: BadConfig."""
+    """Decode the client's version of the user table, or raise `BadConfig`."""
     return integer(fields(data, 1)[0])
 
 
@@ -94,7 +96,7 @@ def encode_reply(reply: Reply) -> bytes:
 
 
 def decode_reply(data: bytes) -> Reply:
-    """Raises: BadConfig."""
+    """Decode a reply, or raise `BadConfig`."""
     status, payload = fields(data, 2)
     if not isinstance(payload, bytes):
         raise BadConfig("the reply payload must be bytes")

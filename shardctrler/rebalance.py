@@ -1,8 +1,8 @@
-"""Placement: which group owns which shard after a change (pure).
+"""Shard rebalancing: which group owns each shard after a change.
 
-After a join or a leave all groups own equally many shards, give or take one, and as few shards
-change hands as that allows. A move changes one shard and nothing else. The result depends only on
-the values of the arguments, so every replica of the controller computes the same one.
+After a join or leave, the shard counts of any two groups differ by at most one, and as few shards
+as possible change owner. A move changes exactly one shard. The result depends only on the values of
+the arguments, so every controller replica computes the same assignment.
 """
 
 from collections.abc import Iterable, Sequence
@@ -16,28 +16,29 @@ def balance(
     groups: Iterable[GroupId],
     holders: Sequence[GroupId] = (),
 ) -> tuple[GroupId, ...]:
-    """Spread all shards over `groups`.
+    """Distribute the shards evenly across `groups` and return each shard's new owner.
 
-    1. A parked shard goes back to its holder, which still has its rows, if that group owns less
-       than its share: then nothing is copied.
-    2. Every other shard without an owner among `groups`, one after the other, goes to the group
-       that owns fewest. If a parked shard's holder is one of those that own fewest, it is taken.
-    3. While one group owns at least two shards more than another, the group that owns most gives
-       its first shard to the one that owns fewest.
+    1. A parked (unassigned) shard returns to its holder, which still has its data, if that group
+       owns less than its share. No data is copied in that case.
+    2. Every other shard without an owner in `groups` goes, in order, to the least loaded group. A
+       parked shard's holder is preferred if it is among the least loaded.
+    3. While one group owns at least two shards more than another, the most loaded group gives its
+       first shard to the least loaded one.
 
     Ties go to the smallest gid.
 
-    These are the fewest moves. Let b = len(shards) // len(groups). Shards without an owner must
-    move in any case. To give each to the group that owns fewest, or to one that owns less than b,
-    leaves the smallest shortage below b. After that, each move from most to fewest lowers the
-    surplus above b + 1 by one while there is any, and the shortage below b by one while there is
-    any. So max(surplus, shortage) moves are made; and no move could lower either by more than one.
+    The number of moves is minimal. Let b = len(shards) // len(groups). Let the surplus be the total
+    by which groups exceed b + 1, and the shortage the total by which they fall below b. Unowned
+    shards must move in any case, and giving each to the least loaded group, or to one below b,
+    minimizes the remaining shortage. Each move in step 3 then reduces both the surplus and the
+    shortage by one, unless already zero, so step 3 makes max(surplus, shortage) moves. No algorithm
+    needs fewer, because one move cannot reduce either by more than one.
 
     Args:
-        shards: Each shard's owner so far; one that is not in `groups` counts as none.
-        groups: The groups that take part, in any order. If there are none, all shards are parked
-            at `NO_GROUP`.
-        holders: Each shard's last owner, which has its rows. Only used for parked shards.
+        shards: Each shard's current owner. An owner that is not in `groups` counts as none.
+        groups: The groups in the new configuration, in any order. If it is empty, all shards are
+            parked at `NO_GROUP`.
+        holders: Each shard's last owner, which has its data. Used only for parked shards.
     """
     owned: dict[GroupId, list[int]] = {gid: [] for gid in sorted(set(groups))}
     if not owned:
@@ -61,7 +62,7 @@ def balance(
             placed[shard] = holder
     for shard, gid in enumerate(placed):
         if gid not in owned:
-            fewest = min(owned, key=load)  # `owned` is in order of gid, and `min` takes the first
+            fewest = min(owned, key=load)  # `owned` is in gid order, and `min` returns the first
             holder = parked.get(shard, fewest)
             chosen = holder if load(holder) == load(fewest) else fewest
             owned[chosen].append(shard)
@@ -77,5 +78,5 @@ def balance(
 
 
 def move(shards: Sequence[GroupId], shard: ShardId, gid: GroupId) -> tuple[GroupId, ...]:
-    """Give one shard to one group. The next join or leave balances again, and may undo it."""
+    """Assign one shard to one group. The next join or leave rebalances and may undo this."""
     return (*shards[:shard], gid, *shards[shard + 1 :])

@@ -1,14 +1,16 @@
-"""Whether a recovered controller was taught since it was born anew: a note in its directory (pure).
+"""A directory record that marks a controller recovery as complete.
 
-Entries that were lost may have given numbers of sessions and versions of the directory. So after
-each birth `Adopt` is applied, which skips more of both than can have been given. If the recovery
-was cut off between the two, the next `ctl recover apply` must know that.
+Entries lost in a recovery may have assigned session numbers and directory versions. After each
+recovery, `Adopt` is therefore applied, which skips more of both than can have been assigned. If the
+recovery is interrupted before that, the next `ctl recover apply` must be able to detect it.
 
-The directory's version does not tell. It is skipped by a telling, but also by each wish for copies
-(`replication_factor.py`), which `Adopt` writes too. So a telling leaves a note, in a record of the
-same kind as the wishes, with the number of births up to then. Where there is no note, either nobody
-has wished anything, and the version does tell; or it is not known, and the group is told once more.
-That skips a few more numbers, of which there are enough.
+The directory version alone is not enough, because `Adopt` also skips versions whenever it writes a
+replication factor (`replication_factor.py`). A completed recovery therefore stores a marker, in the
+same kind of record, with the number of recoveries so far (`births`).
+
+If there is neither a marker nor any other metadata record, the version is conclusive. If there are
+only other metadata records, the state is unknown and `Adopt` is applied again. That merely skips
+more numbers, which are plentiful.
 """
 
 from typing import Final
@@ -17,18 +19,19 @@ from shardctrler.replication_factor import NOTE, is_metadata_record
 from shardctrler.types import RETIRED, Directory, GroupRecord
 
 VERSIONS_SKIPPED: Final = 2**20
-"""If the state goes back to an earlier one, this many versions of the directory are skipped:
-whoever knows a later one would not believe an earlier."""
+"""Number of directory versions skipped when an earlier state is restored, because a node that has
+seen a later version would ignore an earlier one.
+"""
 
 
 def with_recovery_marker(directory: Directory, births: int) -> Directory:
-    """The directory with the note that the group was taught after so many births."""
+    """Return the directory with a marker that recovery number `births` is complete."""
     note = {NOTE: GroupRecord(RETIRED, births, ())}
     return Directory(directory.version, {**directory.groups, **note}, directory.nodes)
 
 
 def has_recovery_marker(directory: Directory, births: int) -> bool:
-    """Whether the group was taught after the last of its births; False if nobody can say."""
+    """Return whether the latest of `births` recoveries is known to be complete."""
     if births == 0:
         return True
     note = directory.groups.get(NOTE)
@@ -39,6 +42,9 @@ def has_recovery_marker(directory: Directory, births: int) -> bool:
 
 
 def skips_lost(survivor: Directory, known: Directory) -> int:
-    """How many wishes the survivor lacks, by what others know. Each had skipped numbers, and some
-    were given behind them: so they are to be skipped once more for each."""
+    """Return how many metadata writes the survivor lacks compared with the `known` directory.
+
+    Each of them skipped numbers, and later numbers may have been assigned, so the recovery must
+    skip once more for each.
+    """
     return max(0, known.version - survivor.version) // VERSIONS_SKIPPED

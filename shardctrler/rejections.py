@@ -1,4 +1,4 @@
-"""Decide when a client's cluster has been replaced by one that it cannot talk to (pure).
+"""Detects that a client's cluster has been replaced by an incompatible one.
 
 A node rejects the handshake of a client with another cluster ID or protocol version. One rejection
 proves little, because an address can be reused by a node of another cluster. The rejection is
@@ -38,7 +38,7 @@ class Rejections:
         self._record(endpoint, "", now)
 
     def refused(self, endpoint: Address, refusal: Refused, now: float) -> None:
-        """Record a refusal, which may or may not be a rejected handshake."""
+        """Record a failed call, which may or may not be a rejected handshake."""
         if is_rejection(refusal):
             self._record(endpoint, f"{endpoint}: {refusal.message}", now)
         else:
@@ -62,5 +62,5 @@ class Rejections:
 
 
 def is_rejection(refusal: Refused) -> bool:
-    """Return whether a call was refused because the handshake failed."""
+    """Return whether a call failed because the handshake was rejected."""
     return refusal.code == "FAILED_PRECONDITION" and refusal.message.startswith(_REASONS)

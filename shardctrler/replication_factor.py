@@ -1,18 +1,19 @@
-"""How many copies each group is to have: an operator's wish, which the controller remembers.
+"""The replication factor of each group, as set by an operator and stored in the controller.
 
-The wish has no rows of its own, since a cluster may run two versions while it is upgraded, and the
-replicas of one group must stay alike. It stands in the directory, in records that every version
-stores, hands on and backs up, and otherwise leaves alone: those of groups that were given up
-(`RETIRED`, without members). Their gids are beyond any that a group can have (`GID_MAX`),
-and the number stands where a record has its membership's version.
+The factors have no storage format of their own, because controller replicas must stay identical
+while a rolling upgrade runs two versions. They are stored as directory records of abandoned groups
+(`RETIRED`, without members), which every version stores, forwards and backs up without interpreting
+them. These records use gids above any real group's (`GID_MAX`), and hold the factor in the
+`version` field.
 
-`Adopt` writes them, the one command that puts records into the directory as they are. What it is
-for, a controller that lost entries, needs more than this does, and that costs nothing here: numbers
-of sessions and versions are skipped, of which there are enough for ever.
+They are written with `Adopt`, the only command that stores directory records verbatim. Because it
+was designed for controller recovery, it also skips session numbers and directory versions. That is
+harmless, because neither can run out.
 
-No other change is lost. If the directory changed since it was read, its version is a higher one by
-the time the command is applied. Then all records that it has stay, and only new ones come in. So
-`ControllerClient.set_replication_factor` looks again until what was asked for is there.
+Concurrent changes are never lost. If the directory has changed since the writer read it, it has a
+higher version when the command is applied. All of its records are then kept, and only new ones are
+added. `ControllerClient.set_replication_factor` therefore retries until it reads back the requested
+values.
 """
 
 from collections.abc import Mapping
@@ -23,26 +24,27 @@ from shardctrler.commands import Adopt
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
 _EVERY: Final = GroupId(2**32)
-"""The record that speaks of every group. That of group `gid` follows `gid` places behind it; the
-controller's is the first of those."""
+"""The gid of the record with the default for all groups. The override for group `gid` is at `_EVERY
++ 1 + gid`, starting with the controller's.
+"""
 NOTE: Final = GroupId(2**34)
-"""Beyond them all: the record of `recovery_marker.py`."""
+"""The gid of the recovery marker (`recovery_marker.py`), above all replication factor records."""
 
 
 class ReplicationFactors(NamedTuple):
-    """How many copies are wished for; 0 where nobody has said."""
+    """The default replication factor and the per-group overrides. 0 means not set."""
 
     every: int = 0
     own: Mapping[int, int] = {}
-    """The groups of which something else was said; 0 is the controller's."""
+    """The overrides by gid. Group 0 is the controller."""
 
     def of(self, gid: int) -> int:
-        """The copies that one group is to have; 0 if nobody has said."""
+        """Return a group's replication factor, or 0 if none is set."""
         return self.own.get(gid, 0) or self.every
 
 
 def replication_factors_in(directory: Directory) -> ReplicationFactors:
-    """What the controller remembers."""
+    """Return the replication factors stored in the directory."""
     every = directory.groups.get(_EVERY)
     own = {
         int(gid - _EVERY - 1): record.version
@@ -53,12 +55,12 @@ def replication_factors_in(directory: Directory) -> ReplicationFactors:
 
 
 def is_metadata_record(gid: GroupId) -> bool:
-    """Whether a record of the directory is a wish or a note, and no group's."""
+    """Return whether a directory record holds metadata instead of describing a group."""
     return gid >= _EVERY
 
 
 def set_replication_factors_command(view: View, wishes: ReplicationFactors) -> Adopt:
-    """The command by which the controller remembers these wishes instead of those in the view."""
+    """Return the command that replaces the view's replication factors with `wishes`."""
     before = replication_factors_in(view.directory)
     numbers = {_EVERY: wishes.every} | {
         GroupId(_EVERY + 1 + gid): wishes.own.get(gid, 0) for gid in (*before.own, *wishes.own)

@@ -1,9 +1,9 @@
-"""Serves the `ctrl.*` calls of one replica of the controller.
+"""The server for the `ctrl.*` RPCs on one controller replica.
 
-Queries are linearizable: they are answered from applied state, after a read barrier. Changes go
-through the log. A watch is a long poll, and only the leader holds it. A leader that has lost its
-majority finds that out and steps down, and its watchers then ask elsewhere: so no watcher waits for
-ever at a replica that gets no news.
+Queries are linearizable, because they read the applied state after a read barrier. Changes go
+through the Raft log. A watch is a long poll that only the leader serves. A leader that loses its
+quorum steps down and redirects its watchers, so no watcher waits indefinitely on a replica that
+receives no updates.
 """
 
 import asyncio
@@ -53,25 +53,25 @@ from shardctrler.types import View
 log = logging.getLogger(__name__)
 
 HANDLER_SECONDS: Final = 10.0
-"""How long a query or a change may take. Its client has asked elsewhere long before that."""
+"""Timeout for a query or a change. The client will have retried elsewhere long before."""
 LOOK_SECONDS: Final = 0.5
-"""How often each watch checks whether this replica still leads."""
+"""Interval at which each watch checks that this replica is still the leader."""
 WATCHES_MAX: Final = 1_024
-"""How many watches are held at a time. Any more are answered at once, so their clients poll."""
+"""Maximum number of waiting watches. Further ones return immediately, so their clients poll."""
 SESSION_IDLE_SECONDS: Final = 3_600.0
-"""A session is forgotten once it was not used for this long, or for up to twice as long."""
+"""A session expires after it has been idle for between one and two times this long."""
 EXPIRE_SESSIONS_MAX: Final = 1_024
-"""How many sessions one command forgets at most."""
+"""Maximum number of sessions that one command expires."""
 NOTHING_NEW: Final = encode_reply(Reply(Status.OK))
 
 
 class ControllerServer:
-    """Answers clients for one replica; `start` it once the replica runs.
+    """Serves client requests on one replica. Call `start` once the replica is running.
 
     Args:
-        rsm: The replica's state machine layer, over a `ControllerMachine`.
-        client_address: Gives the address where a member of the controller's group answers clients.
-            By default that is what its node has registered, or "" if it has not.
+        rsm: The replica's state machine layer, which must wrap a `ControllerMachine`.
+        client_address: Returns the client address of a member of the controller's group. The
+            default returns the address that its node registered, or "" if there is none.
         session_idle_seconds: See `SESSION_IDLE_SECONDS`.
     """
 
@@ -107,12 +107,12 @@ class ControllerServer:
         )
 
     async def close(self) -> None:
-        """End every watch, and expire no more sessions. The transport stays open."""
+        """End all watches and stop expiring sessions. The transport stays open."""
         self._closed = True
         self._wake_watches()
         await cancel_and_wait(self._expiry)
 
-    # The calls
+    # RPC handlers
 
     async def _query(self, body: bytes) -> bytes:
         try:
@@ -137,8 +137,7 @@ class ControllerServer:
         return encode_reply(Reply(Status.OK, encode_access(access)))
 
     async def _read_barrier(self) -> bytes:
-        """After it the state is as new as any answer that was given before; else the reply that
-        says why it is not."""
+        """Wait for a read barrier. Return b"" on success, or else the encoded error reply."""
         try:
             async with asyncio.timeout(HANDLER_SECONDS):
                 await self._rsm.read()
@@ -170,10 +169,10 @@ class ControllerServer:
         return await self._watched(body, unchanged=lambda _: NOTHING_NEW)
 
     async def _watched(self, body: bytes, *, unchanged: Callable[[View], bytes]) -> bytes:
-        """Hold a watch.
+        """Serve a watch as a long poll.
 
         Args:
-            unchanged: Makes the reply if there is nothing newer than what the client knows.
+            unchanged: Builds the reply if there is no view newer than the client's.
         """
         try:
             watch = decode_watch(body)
@@ -196,13 +195,15 @@ class ControllerServer:
             await self._changed(min(left, LOOK_SECONDS))
 
     def _told(self, view: View) -> bytes:
-        """The reply that holds the view. It is kept, since every node is told the same."""
+        """Return the encoded reply for `view`. It is cached, because every node gets the same
+        one.
+        """
         if self._last_told is None or self._last_told[0] is not view:
             self._last_told = (view, encode_reply(Reply(Status.OK, encode_view(view))))
         return self._last_told[1]
 
     async def _changed(self, seconds: float) -> None:
-        """Return at the next change of the view, or after `seconds`."""
+        """Wait for the next change of the view, for at most `seconds`."""
         woken: asyncio.Future[None] = self._loop.create_future()
         self._watches[woken] = None
         timer = self._loop.call_later(seconds, _wake, woken)
@@ -237,7 +238,7 @@ class ControllerServer:
     # Sessions
 
     async def _expire_idle_sessions(self) -> None:
-        """Look from time to time, and forget the sessions that nobody used since the last look."""
+        """Periodically expire the sessions that have not been used since the previous check."""
         before: dict[int, int] = {}
         while True:
             await asyncio.sleep(self._session_idle_seconds)
@@ -252,7 +253,7 @@ class ControllerServer:
             try:
                 command = ExpireSessions(idle[:EXPIRE_SESSIONS_MAX])
                 await self._rsm.submit(encode_command(command))
-            except RaftError as error:  # the next look finds them again
+            except RaftError as error:  # the next check finds them again
                 log.info("could not expire sessions: %s", error)
 
 

@@ -1,7 +1,7 @@
-"""The types of configurations: which group owns which shard, and where to find a group.
+"""Configuration types: which group owns each shard, and where to find each group.
 
-A `ShardConfig` is one numbered page of the history, and never changes. The `Directory` says where
-groups and nodes are *now*; it changes without a new configuration.
+A `ShardConfig` is an immutable, numbered entry in the controller's history. The `Directory` holds
+the *current* addresses of groups and nodes, and changes without a new configuration.
 """
 
 from collections.abc import Iterable, Mapping
@@ -17,25 +17,25 @@ _V = TypeVar("_V")
 ShardId = NewType("ShardId", int)
 """A shard's number, in [0, nshards)."""
 ConfigNumber = NewType("ConfigNumber", int)
-"""Configurations count from 0, the one without groups."""
+"""A configuration's number. Configuration 0 has no groups."""
 
 RETIRED: Final = GroupUuid(bytes(16))
-"""Stands for the uuid of a group that was abandoned. No group is ever born with it."""
+"""The placeholder UUID of an abandoned group. No real group has it."""
 NO_GROUP: Final = GroupId(0)
-"""The owner of a shard that no group owns."""
+"""The owner of an unassigned (parked) shard."""
 CONTROLLER: Final = GroupId(0)
-"""The Raft group of the controller itself. It owns no shards, so the two never meet."""
+"""The controller's own Raft group. It owns no shards, so it cannot be confused with `NO_GROUP`."""
 
 
 class GroupMember(NamedTuple):
-    """A node that holds a replica of a group, and where it answers clients."""
+    """A node that hosts a replica of a group, and its client address."""
 
     node: NodeId
     address: str  # host:port, or a name in the simulator
 
 
 class GroupInfo(NamedTuple):
-    """A group's `uuid`, which never changes, and its members when this was written."""
+    """A group's immutable UUID, and its members when the configuration was created."""
 
     uuid: GroupUuid
     members: tuple[GroupMember, ...]
@@ -43,28 +43,31 @@ class GroupInfo(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ShardConfig:
-    """One configuration. It is complete: a group can apply it without asking anybody.
+    """An assignment of shards to groups, with everything that a group needs to apply it.
 
-    Two with the same content are equal and have the same encoding, in whatever order their groups
-    were given.
+    Configurations with the same content are equal and have the same encoding, regardless of the
+    order in which their groups were given.
     """
 
     number: ConfigNumber
     shards: tuple[GroupId, ...]
-    """The owner of each shard. A shard of `NO_GROUP` is parked: its rows stay where they are."""
+    """The owner of each shard. A shard owned by `NO_GROUP` is parked, and its data stays in
+    place.
+    """
     groups: Mapping[GroupId, GroupInfo] = field(default_factory=dict)
-    """The groups that take part, sorted by gid, also those that own no shard."""
+    """The groups in this configuration, sorted by gid, including those without shards."""
     previous: tuple[GroupId, ...] = ()
-    """Each shard's last owner in the configurations before this one, other than `NO_GROUP`; that is
-    where its rows are, or are on their way to. `NO_GROUP` if it never had an owner."""
+    """Each shard's last owner before this configuration, ignoring periods when it was parked. That
+    group has the shard's data or is receiving it. `NO_GROUP` if the shard never had an owner.
+    """
     departed: Mapping[GroupId, GroupInfo] = field(default_factory=dict)
-    """The groups in `previous` that no longer take part, sorted by gid: their shards still have to
-    leave them."""
+    """The groups in `previous` that have left, sorted by gid. Their shards have yet to migrate."""
     abandoned: tuple[GroupId, ...] = ()
-    """The groups that this configuration gives up for lost: nobody waits for them any more."""
+    """The groups that this configuration declares lost. No migration waits for them any longer."""
     lost: tuple[ShardId, ...] = ()
-    """The shards whose rows are lost with the abandoned groups, ascending. Their owners begin them
-    anew, empty."""
+    """The shards whose data was lost with the abandoned groups, in ascending order. Their owners
+    restart them empty.
+    """
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "groups", _frozen(self.groups))
@@ -76,27 +79,27 @@ class ShardConfig:
         assert not any(gid in self.groups for gid in self.departed), self
 
     def owner(self, shard: ShardId) -> GroupId:
-        """The group that owns the shard in this configuration; `NO_GROUP` if none does."""
+        """Return the shard's owner in this configuration, or `NO_GROUP`."""
         return self.shards[shard]
 
     def holder(self, shard: ShardId) -> GroupId:
-        """The shard's last owner other than `NO_GROUP`, up to and with this configuration.
+        """Return the shard's last owner other than `NO_GROUP`, including in this configuration.
 
-        In the next configuration that is its `previous` owner.
+        This becomes the shard's `previous` owner in the next configuration.
         """
         return self.shards[shard] or self.previous[shard]
 
     def group(self, gid: GroupId) -> GroupInfo | None:
-        """A group that takes part, or that has departed; None for any other."""
+        """Return a current or departed group, or None for any other gid."""
         return self.groups.get(gid) or self.departed.get(gid)
 
     def shards_of(self, gid: GroupId) -> tuple[ShardId, ...]:
-        """The shards that a group owns, ascending."""
+        """Return the shards that a group owns, in ascending order."""
         return tuple(ShardId(at) for at, owner in enumerate(self.shards) if owner == gid)
 
 
 class NodeAddresses(NamedTuple):
-    """Where a node listens for clients, for peers and for HTTP. Empty where it does not."""
+    """A node's client, peer and HTTP addresses. An address is empty if the node has none."""
 
     client: str
     peer: str
@@ -104,16 +107,16 @@ class NodeAddresses(NamedTuple):
 
 
 class GroupRecord(NamedTuple):
-    """What the controller knows about a group now, whether it takes part or has left."""
+    """The controller's current information about a group, which may have left."""
 
     uuid: GroupUuid
-    version: int  # the membership's; a lower one never replaces a higher one
+    version: int  # the membership version; a lower one never replaces a higher one
     members: tuple[GroupMember, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class Directory:
-    """Where groups and nodes are now. `version` grows with each change."""
+    """The current members of groups and addresses of nodes. Every change raises `version`."""
 
     version: int = 0
     groups: Mapping[GroupId, GroupRecord] = field(default_factory=dict)
@@ -124,7 +127,7 @@ class Directory:
         object.__setattr__(self, "nodes", _frozen(self.nodes))
 
     def members(self, gid: GroupId) -> tuple[GroupMember, ...]:
-        """A group's members, with the addresses that their nodes registered last; () if unknown."""
+        """Return a group's members with their latest registered addresses, or () if unknown."""
         record = self.groups.get(gid)
         if record is None:
             return ()
@@ -138,24 +141,23 @@ class Directory:
 
 
 class View(NamedTuple):
-    """What the controller answers: a configuration, and where groups and nodes are now."""
+    """A configuration together with the current directory, as returned by the controller."""
 
     config: ShardConfig
     directory: Directory
 
     def members(self, gid: GroupId) -> tuple[GroupMember, ...]:
-        """The members of a group: as the directory says or, if that does not know the group, as the
-        configuration says. () if neither does."""
+        """Return a group's members from the directory, else from the configuration, else ()."""
         found = self.directory.members(gid)
         group = None if found else self.config.group(gid)
         return found if group is None else group.members
 
 
 class Access(NamedTuple):
-    """The table of who may do what, as the controller keeps it: it does not look into it."""
+    """The table of users and permissions, which the controller stores without interpreting it."""
 
     version: int
-    """0: there is none."""
+    """The table's version, or 0 if there is no table."""
     table: bytes
 
 
@@ -163,7 +165,7 @@ NO_ACCESS: Final = Access(0, b"")
 
 
 def first_config(nshards: int) -> ShardConfig:
-    """Configuration 0: no groups, and no shard ever had an owner."""
+    """Return configuration 0, in which there are no groups and no shard has had an owner."""
     return ShardConfig(ConfigNumber(0), (NO_GROUP,) * nshards)
 
 
@@ -173,13 +175,13 @@ def successor(
     groups: Mapping[GroupId, GroupInfo],
     known: Mapping[GroupId, GroupInfo],
 ) -> ShardConfig:
-    """The configuration after `config`, with these owners. Each shard's last owner is carried on.
+    """Return the configuration after `config`, carrying forward each shard's last owner.
 
     Args:
-        shards: The owner of each shard.
-        groups: The groups that take part from now on.
-        known: Every group that ever took part. Those that have left, and that shards have yet to
-            leave, become `departed`.
+        shards: The new owner of each shard.
+        groups: The groups in the new configuration.
+        known: Every group that has ever joined. Those that have left but still hold shards become
+            `departed`.
     """
     holders = tuple(config.holder(ShardId(shard)) for shard in range(len(config.shards)))
     gone = sorted({gid for gid in holders if gid != NO_GROUP and gid not in groups})
@@ -193,5 +195,5 @@ def successor(
 
 
 def _frozen(mapping: Mapping[_K, _V]) -> Mapping[_K, _V]:
-    """A copy that cannot be changed, in the order of its keys."""
+    """Return a read-only copy, sorted by key."""
     return MappingProxyType(dict(sorted(mapping.items(), key=lambda item: item[0])))

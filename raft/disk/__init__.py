@@ -1,1 +1,1 @@
-"""LevelDB, the log on it, and what is done because LevelDB alone is not trusted."""
+"""Storage for Raft logs and state machines on LevelDB, with additional durability checks."""

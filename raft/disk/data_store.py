@@ -1,15 +1,17 @@
-"""The state machines' rows: one replica's state, and how far it has come.
+"""State machine storage: each replica's data and applied index.
 
-The data database is written un-synced, and only what a flush put into its tables counts after a
-crash (`leveldb_files.py`). That is enough, because the raft logs replay the rest, and safe, because
-each commit puts rows and applied index into one batch: LevelDB keeps a prefix of the batches.
+Writes to the data database are not synced, and only data that a flush has put into tables survives
+a crash (see `leveldb_files.py`). This is sufficient because the Raft log replays the rest. It is
+safe because each commit writes the data and the applied index in one batch, and LevelDB preserves a
+prefix of the batches.
 
-A received snapshot is staged beside the live rows, under a new *install* number. Installing it is
-one small batch, however many rows there are: the progress record changes to the new install, with
-its applied index and membership. The rows of all other installs are garbage from then on, and are
-deleted in bounded slices. An install number is never used twice, not even after a crash, nor after
-a replica was dropped and created again while rows of it were still there. So a late clean-up
-touches nothing alive.
+A received snapshot is staged next to the live rows under a new *install number*, which is part of
+every key. Installing it takes one small batch regardless of its size: the progress record switches
+to the new install number, applied index and membership. Rows under other install numbers then
+become garbage and are deleted in size-limited batches.
+
+An install number is never reused, even after a crash or after a replica is dropped and re-created
+while its old rows still exist. Delayed garbage collection therefore never touches live data.
 """
 
 import asyncio
@@ -50,17 +52,17 @@ from raft.types import (
 )
 
 GARBAGE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""A slice of garbage ends with the row at which the values read to find its keys reach this."""
+"""A garbage collection batch ends once the values read to find its keys reach this size."""
 
 
 class ReplicaData:
-    """One replica's state machine rows. Keys are the state machine's own, without any prefix."""
+    """One replica's state machine data. Callers use their own keys, without the storage prefix."""
 
     def __init__(self, disk: Disk, gid: GroupId) -> None:
-        """Load how far the replica has come; blank if the tables hold nothing of it.
+        """Load the replica's progress record, or start empty if there is none.
 
         Raises:
-            DataUnusable: the record is damaged, or newer than this version.
+            DataUnusable: The record is corrupt or was written by a newer version.
         """
         self.gid = gid
         self._disk = disk
@@ -74,11 +76,11 @@ class ReplicaData:
         self._prefix = rows_prefix(gid, self._progress.install)
         self._membership_bytes = encode_membership(self._progress.membership)
         self._staged: dict[int, Staging] = {}
-        self._flips = False  # an installation is becoming durable
+        self._flips = False  # whether a snapshot install is being flushed
         self._garbage_from: bytes | None = rows_prefix(gid, 0)
-        """Where the next look for garbage begins; None: there is none."""
+        """The key at which garbage collection resumes, or None if there is no garbage."""
 
-    # What it holds
+    # Reading
 
     @property
     def applied(self) -> EntryId:
@@ -87,12 +89,12 @@ class ReplicaData:
 
     @property
     def relief(self) -> "asyncio.Future[None] | None":
-        """The `relief` of the disk below; see `raft.ports.Disk`."""
+        """The disk's backpressure signal. See `raft.ports.Disk`."""
         return self._disk.relief
 
     @property
     def membership(self) -> Membership:
-        """The members as of `applied`."""
+        """The membership as of `applied`."""
         return self._progress.membership
 
     @property
@@ -101,7 +103,7 @@ class ReplicaData:
 
     @property
     def installed(self) -> EntryId:
-        """Where the last installed snapshot ended."""
+        """The last entry of the most recently installed snapshot."""
         return self._progress.installed
 
     @property
@@ -116,7 +118,7 @@ class ReplicaData:
         return self._disk.get(self._prefix + key)
 
     def size(self, lo: bytes, hi: bytes) -> int:
-        """About how many bytes these rows take on the disk; 0: not known."""
+        """Return the approximate disk usage of a key range in bytes, or 0 if unknown."""
         if not isinstance(self._disk, SizeEstimator):
             return 0
         return self._disk.size(self._prefix + lo, self._prefix + hi)
@@ -124,7 +126,7 @@ class ReplicaData:
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Rows with `lo <= key < hi` as they stand now, whatever is committed while iterating."""
+        """Iterate over the rows with `lo <= key < hi`, as they are at the time of the call."""
         prefix = self._prefix
         return without_prefix(
             self._disk.range(prefix + lo, prefix + hi, reverse=reverse), len(prefix)
@@ -133,28 +135,28 @@ class ReplicaData:
     def heads(
         self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
     ) -> list[Head]:
-        """The first rows of many ranges; see `raft/disk/range_heads.py`."""
+        """Return the first rows of each range. See `raft/disk/range_heads.py`."""
         prefix = self._prefix
         placed = [(prefix + lo, prefix + hi) for lo, hi in ranges]
         return heads(self._disk, placed, rows_max, bytes_max, len(prefix) + skip)
 
     def overlay(self) -> LateOverlay:
-        """A view for applying entries; its `writes()` go to `commit`."""
+        """Return a view for applying entries. Pass its `writes()` to `commit`."""
         return self._overlay(self)
 
-    # How it changes
+    # Writing
 
     def commit(
         self, rows: Sequence[LateWrite], applied: EntryId, membership: Membership | None
     ) -> None:
-        """Write rows, applied index and membership in one batch.
+        """Write the rows, applied index and membership in one atomic batch.
 
-        They are visible at once, and durable after a flush.
+        They are visible immediately and durable after a flush.
 
         Args:
-            applied: The last entry whose effects `rows` hold; the present one for rows that
-                change no answer, such as deletes of garbage.
-            membership: The new one, None if it has not changed.
+            applied: The last entry whose effects are in `rows`. Pass the current value for writes
+                that cannot change any result, such as garbage collection.
+            membership: The new membership, or None if it is unchanged.
         """
         incarnation, install, install_next, before, installed, members = self._progress
         assert applied.index > before.index or applied == before, (
@@ -166,23 +168,23 @@ class ReplicaData:
         prefix = self._prefix
         batch: list[LateWrite] = [(prefix + key, value) for key, value in rows]
         batch.append(self._record())
-        self._disk.write(cast(list[Write], batch))  # no row is late unless it `TakesLateRows`
+        self._disk.write(cast(list[Write], batch))  # only a `TakesLateRows` disk gets late rows
 
     async def flush(self) -> Index:
-        """Make what is applied now durable and return its index, noted before the flush began."""
+        """Make the applied state durable and return its index as of the start of the flush."""
         index = self.applied.index
         await self._disk.flush()
         return index
 
     def adopt(self, incarnation: int, membership: Membership) -> None:
-        """Belong to this replica from here on; begin blank if the state is another one's.
+        """Bind the state to a replica incarnation. Start empty if it belonged to another one.
 
         Args:
-            membership: The members at the replica's birth.
+            membership: The membership when the replica was created.
         """
         if self._born and self._progress.incarnation == incarnation:
             return
-        old, self._born = self._progress, True  # what another replica left is garbage
+        old, self._born = self._progress, True  # another incarnation's rows become garbage
         self._progress = Progress(
             incarnation, old.install_next, old.install_next + 1, ZERO, ZERO, membership
         )
@@ -192,14 +194,14 @@ class ReplicaData:
     # Snapshots
 
     def capture(self) -> Capture:
-        """The state as it stands now, for a follower. Close it: it holds disk space."""
+        """Return a snapshot of the current state. Close it after use, as it holds disk space."""
         return Capture(self.gid, self._disk.snapshot(), self._progress)
 
     def stage(self, meta: SnapshotMeta) -> Staging:
-        """Begin to receive a snapshot, beside the live rows and under a new install number."""
+        """Start receiving a snapshot under a new install number, next to the live rows."""
         number = self._progress.install_next
         self._progress = self._progress._replace(install_next=number + 1)
-        # Written before any row of the snapshot: a crash that keeps such a row keeps this, too.
+        # Write this first, so that any staged row that survives a crash has its number reserved.
         self._disk.write([self._record()])
         staging = self._staged[number] = Staging(
             meta, number, rows_prefix(self.gid, number), self._disk, self._flip, self._abort
@@ -207,10 +209,10 @@ class ReplicaData:
         return staging
 
     def collect_garbage(self, rows_max: int) -> bool:
-        """Delete up to `rows_max` rows, or 4 MiB, of installs that nothing needs.
+        """Delete up to `rows_max` rows, or 4 MiB, under obsolete install numbers.
 
         Returns:
-            Whether there may be more.
+            Whether more garbage may remain.
         """
         if self._garbage_from is None:
             return False
@@ -241,11 +243,11 @@ class ReplicaData:
             installed=meta.last,
             membership=meta.membership,
         )
-        self._flips = True  # a record written now from what memory says would take the flip back
+        self._flips = True  # writing the in-memory record now would undo the switch
         self._disk.write([self._record_of(flipped, encode_membership(meta.membership))])
         await self._disk.flush()
-        # Readers see the new rows from here on. The caller goes on in this same step of the loop,
-        # so it can reload at once what it mirrors of the rows in memory.
+        # Readers see the new rows from here on. The caller resumes in the same event loop callback,
+        # so it can reload its in-memory state before any reader runs.
         del self._staged[staging.number]
         self._progress, self._flips = flipped, False
         self._switched()
@@ -270,16 +272,16 @@ class ReplicaData:
 
 
 async def reconcile(log_store: LogStore, data: ReplicaData, gid: GroupId) -> None:
-    """Make a replica's log and state fit each other at the start, before the log is loaded.
+    """Make a replica's log and state consistent at startup, before the log is loaded.
 
-    Installing a snapshot takes two batches: one for the state, then one that restarts the log. A
+    Installing a snapshot takes two batches: one for the state and one that restarts the log. A
     crash between them leaves the state ahead of the log, or at an index where the log has another
-    term. The log's restart is then finished here. That is done only if the state says that nothing
-    was applied after the snapshot. Otherwise the log has lost entries: an entry is applied only
-    once it is durable in the log.
+    term. This function then completes the log reset, but only if nothing was applied after the
+    snapshot. Otherwise the log must have lost entries, because an entry is applied only once it is
+    durable in the log.
 
     Raises:
-        DataUnusable: the log or the state has lost what the other relies on.
+        DataUnusable: The log or the state has lost data that the other depends on.
     """
     record, start, last = log_store.record(gid), log_store.start(gid), log_store.last(gid)
     data.adopt(record.incarnation, start.membership)
@@ -302,23 +304,23 @@ async def reconcile(log_store: LogStore, data: ReplicaData, gid: GroupId) -> Non
 
 
 class OrphanSweep:
-    """Deletes the rows of groups that have no replica here, in slices.
+    """Incrementally deletes the data of groups that no longer have a replica on this node.
 
-    A group's progress record is deleted together with its last rows, never earlier. As long as it
-    is there, a new replica of the group does not take the old rows for its own
-    (`ReplicaData.adopt`).
+    A group's progress record is deleted with its last rows, never earlier. While the record exists,
+    a new replica of the group can tell that the old rows are not its own (`ReplicaData.adopt`).
     """
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        # Up to this key all rows of the group are deleted: the next slice need not walk over them.
+        # The key up to which each group's rows are deleted, so the next batch skips their
+        # tombstones.
         self._at: dict[GroupId, bytes] = {}
 
     def slice(self, held: Collection[GroupId], rows_max: int) -> bool:
-        """Delete up to `rows_max` rows, or 4 MiB, of a group that is not among `held`.
+        """Delete up to `rows_max` rows, or 4 MiB, of one group that is not in `held`.
 
         Returns:
-            Whether there may be more.
+            Whether more garbage may remain.
         """
         for key, _ in self._disk.range(PROGRESS, bytes([PROGRESS[0] + 1])):
             gid = group_of(key)
@@ -345,7 +347,7 @@ class OrphanSweep:
 
 
 def _gaps(gid: GroupId, alive: Sequence[int]) -> Iterator[tuple[bytes, bytes]]:
-    """The key ranges of a group's rows that lie under no install of `alive`, which ascends."""
+    """Yield the group's key ranges outside the install numbers in `alive`, which is sorted."""
     lo = 0
     for number in alive:
         yield rows_prefix(gid, lo), rows_prefix(gid, number)

@@ -1,10 +1,9 @@
-"""Finds long runs of deletes, so that the database can be made to give their space back (pure).
+"""Detects long runs of deletes, so that their key ranges can be compacted.
 
-LevelDB keeps deleted rows until it happens to compact them. Until then the disk is as full as
-before, and a search for the next row walks over every deleted one. What deletes so many rows is the
-clean-up of a range that nobody needs any more: it deletes the keys in order, over many batches.
-Clean-ups of several groups take turns, and clients delete in between. So each range is followed
-separately, and is told from others by the first bytes of its keys.
+LevelDB keeps deleted rows until it happens to compact them. Until then they use disk space, and
+every seek has to skip their tombstones. Mass deletes come from cleaning up an obsolete range, which
+deletes keys in order over many batches. Cleanups of several groups interleave with each other and
+with client deletes, so runs are tracked separately by key prefix.
 """
 
 from collections.abc import Callable, Sequence
@@ -13,38 +12,42 @@ from typing import Final
 from raft.ports import LateWrite
 
 RUN_ROWS_MIN: Final = 20_000
-"""A run of this many deletes is long: it is worth a compaction of the keys between its ends."""
+"""A run with this many deletes is *long*, which means that its key range is worth compacting."""
 RUN_BYTES_MIN: Final = 16 * 1024 * 1024
-"""A run of fewer deletes is long, too, if the database holds this much between its ends."""
+"""A run with fewer deletes is also long if its key range holds this many bytes."""
 RUN_ROWS_MAX: Final = 50_000
 RUN_BYTES_MAX: Final = 64 * 1024 * 1024
-"""A run that reaches either bound is ended and compacted, and what follows begins another run. So
-no compaction takes long: closing the database waits for it."""
+"""A run that reaches either limit is compacted, and a new run starts. This keeps each compaction
+short, because closing the database waits for it.
+"""
 RUN_PREFIX_BYTES: Final = 20
-"""The keys of a run share their first bytes, this many. If they shared fewer, too many living rows
-might lie between them."""
+"""Length of the prefix that the keys of a run share. With a shorter one, a run could span too many
+live rows.
+"""
 RUN_PAUSE_SECONDS: Final = 5.0
-"""A run is over when nothing was added to it for this long."""
+"""A run ends after this long without a delete."""
 RUNS_MAX: Final = 64
-"""Runs followed at a time. For one more, the run that was added to least recently is ended."""
+"""Maximum number of tracked runs. Starting another ends the least recently extended one."""
 
 KeyRange = tuple[bytes, bytes]
 Size = Callable[[bytes, bytes], int]
-"""About how many bytes the database holds of a range of keys, deleted ones too."""
+"""Returns the approximate size of a key range in bytes, including deleted rows."""
 
 
 class DeleteRun:
-    """Deletes in the order of their keys: the clean-up of one range."""
+    """A sequence of deletes in key order, as produced by the cleanup of one range."""
 
     def __init__(self, size: Size) -> None:
         self._size = size
         self.lo = self.hi = b""
         self.rows = 0
-        self.whole = True  # whether all rows between its ends are deleted, as far as is known
+        self.whole = True  # whether all rows in the range are believed to be deleted
         self.last = 0.0  # when the last delete was added
 
     def add(self, key: bytes) -> KeyRange | None:
-        """Note a delete. If it begins another run, return the range of the last one if long."""
+        """Record a delete. If it starts a new run and the old one was long, return the old
+        range.
+        """
         ended = None
         if not 0 < self.rows < RUN_ROWS_MAX or key <= self.hi:
             ended = self.end()
@@ -54,7 +57,7 @@ class DeleteRun:
         return ended
 
     def end(self) -> KeyRange | None:
-        """End the run; return its range if it was long."""
+        """End the run and return its range if it was long."""
         rows, self.rows = self.rows, 0
         if rows < RUN_ROWS_MIN and (rows < 2 or self.bytes < RUN_BYTES_MIN):
             return None
@@ -62,25 +65,25 @@ class DeleteRun:
 
     @property
     def bytes(self) -> int:
-        """Bytes of deleted rows between its ends; 0 if rows that live may lie there, too."""
+        """The size of the deleted rows in the range, or 0 if it may also contain live rows."""
         return self._size(self.lo, self.hi + b"\0") if self.whole else 0
 
 
 class DeleteRuns:
-    """The runs that are not over yet, by the first bytes of their keys."""
+    """The active runs, by key prefix."""
 
     def __init__(self, size: Size) -> None:
         self._size = size
-        self._runs: dict[bytes, DeleteRun] = {}  # the one added to least recently comes first
+        self._runs: dict[bytes, DeleteRun] = {}  # least recently extended first
 
     def __len__(self) -> int:
         return len(self._runs)
 
     def take(self, batch: Sequence[LateWrite], now: float) -> list[KeyRange]:
-        """Add a batch's deletes to the runs; return the ranges of the long runs that this ends.
+        """Record a batch's deletes and return the ranges of any long runs that end as a result.
 
-        A clean-up deletes all rows of its range, and writes nothing but perhaps how far it has
-        come. Clients delete single rows: many that live may lie between two of them.
+        A cleanup deletes every row in its range and writes at most a progress record. Clients
+        delete individual rows, which may have many live rows between them.
         """
         whole = is_clean_up(batch)
         ended: list[KeyRange | None] = []
@@ -104,14 +107,14 @@ class DeleteRuns:
         return [each for each in ended if each is not None]
 
     def pause(self, now: float) -> list[KeyRange]:
-        """End the runs to which nothing was added lately; return the ranges of the long ones."""
+        """End the idle runs and return the ranges of the long ones."""
         over = [p for p, run in self._runs.items() if run.last + RUN_PAUSE_SECONDS <= now]
         ended = [self._runs.pop(prefix).end() for prefix in over]
         return [each for each in ended if each is not None]
 
 
 def is_clean_up(batch: Sequence[LateWrite]) -> bool:
-    """Whether a batch deletes rows, and writes one at most."""
+    """Return whether a batch contains deletes and at most one put."""
     written = 0
     for _, value in batch:
         if value is not None:

@@ -1,4 +1,4 @@
-"""What the log store keeps in memory of each replica's log, and how it is read at a start."""
+"""The log store's in-memory state for each replica, and how it is loaded at startup."""
 
 from array import array
 from collections.abc import Sequence
@@ -33,7 +33,7 @@ ENTRY_HEAD_BYTES: Final = 16  # what `LogStore.bytes` counts for an entry's term
 
 
 class GroupLog:
-    """What is kept in memory of one replica's log: as of the last call, durable or not yet."""
+    """The in-memory state of one replica's log, including changes that are not yet durable."""
 
     __slots__ = (
         "before", "hard_state", "loaded", "pending", "record", "start", "swept", "tail", "ticket",
@@ -48,15 +48,15 @@ class GroupLog:
         self.start = start
         self.tail = tail
         self.swept = self.unswept = self.first
-        """Entries in `[swept, unswept)` are garbage below the log's start; there are none lower."""
+        """Entries in `[swept, unswept)` are compacted but not yet deleted. No lower ones exist."""
         self.pending: dict[Index, tuple[Entry, bytes]] = {}
-        """Entries that are still being written, with their chain values: the disk may lack them."""
+        """Entries that are still being written and may not be on disk, with their chain values."""
         self.totals = array("Q")
-        """For each entry of the log, a running sum of the bytes of all entries up to it."""
+        """The cumulative size in bytes at each entry of the log."""
         self.before = 0
-        """That sum at the log's start: it goes on where a log is cut."""
+        """The cumulative size at the start of the log. Compaction does not reset the sums."""
         self.ticket = 0
-        """The promise that names the newest term and vote of which the log's rows are durable."""
+        """The ticket of the promise that records the latest durable term and vote."""
         self.loaded = False
 
     @property
@@ -70,7 +70,7 @@ class GroupLog:
             self.totals.append(total)
 
     def drop_front(self, start: Start) -> None:
-        """Let the log begin at `start`, within it or at its end."""
+        """Move the start of the log to `start`, which must be within the log or at its end."""
         dropped = start.meta.last.index - self.start.meta.last.index
         if dropped:
             self.before = self.totals[dropped - 1]
@@ -87,7 +87,7 @@ class GroupLog:
 
 
 class DroppedLogRange(NamedTuple):
-    """Entries in `[lo, end)` of a replica that was dropped."""
+    """The entries `[lo, end)` of a dropped replica, which have yet to be deleted."""
 
     lo: int
     end: int
@@ -114,7 +114,7 @@ def read_groups(disk: Disk) -> dict[GroupId, GroupLog]:
 
 
 def read_dropped_ranges(disk: Disk) -> dict[GroupId, DroppedLogRange]:
-    """The graves that earlier processes of this node did not finish, in the order of the gids."""
+    """Return the dropped ranges that earlier processes did not finish deleting, in gid order."""
     graves: dict[GroupId, DroppedLogRange] = {}
     for key, raw in disk.range(DROPPED_RANGE, bytes([DROPPED_RANGE[0] + 1])):
         gid = group_of(key)

@@ -1,27 +1,27 @@
-"""Large values of a database, each in a file of its own.
+"""Key/value separation: each large value is stored in its own file.
 
-LevelDB writes a value to its log, then to a table, and once more whenever it merges that table.
-With two databases a node writes six or seven times what is put. So a value of 128 KiB or more
-is written to `large/NUMBER` in the database's directory, and LevelDB is given a short *reference*
-in its place. Readers see the value, and nothing above knows of this.
+LevelDB writes a value to its WAL, then to a table, and again at every compaction of that table.
+With two databases, a node's write amplification is 6 to 7. A value of 128 KiB or more is therefore
+written to `large/NUMBER` in the database's directory, and LevelDB stores a short *reference*
+instead. This is transparent to readers.
 
-The data database holds what came through the log. It takes a hard link of the file that the log has
-written (`ValueFile`), and writes no byte of it again. The file system counts the links: each
-database deletes its own name, and nobody needs to know of the other's.
+Values reach the data database through the Raft log. The data database hard-links the file that the
+log database wrote (`ValueFile`) instead of writing the bytes again. The file system counts the
+links, so each database can delete its own link independently.
 
-What must hold: *a reference that is read has its file, whole*.
+**Invariant: every reference that can be read points to a complete file.**
 
-- A file and its name are synced before LevelDB is given the reference (`settle`). LevelDB may put
-  rows into tables whenever it likes.
-- A file is deleted only once no crash can bring its row back: the delete is synced or flushed, as
-  the database's writes are (`ended`). And only once everybody who may have seen the row has read
-  it: a *view* is open from the moment at which LevelDB's rows are looked at until the last of them
-  was read.
-- A crash leaves files that no row refers to. With each reference LevelDB is given, in the same
-  batch, an *index row* that names the file and the key. So the next start knows which files are
-  needed, deletes the others, and finds out if one is gone.
+- A file and its directory entry are synced before the reference is written to LevelDB (`settle`),
+  because LevelDB may persist a row at any time.
+- A file is deleted only when no crash can restore its row, that is, once the delete is synced or
+  flushed (`ended`). Deletion also waits for readers that may have seen the row. A *view* is open
+  from the moment a reader takes its snapshot of LevelDB until it has read the last value.
+- A crash can leave unreferenced files. Each reference is written in the same batch as an *index
+  row* that records the file and the key. At startup, the database uses the index to delete unneeded
+  files and to detect missing ones.
 
-The content has a checksum, which every read compares: it is as well guarded as LevelDB's blocks.
+Every read verifies a checksum of the content, which gives the same protection as LevelDB's block
+checksums.
 """
 
 import asyncio
@@ -43,31 +43,38 @@ from raft.errors import DataUnusable
 
 DIRECTORY: Final = "large"
 MARK: Final = b"\xf1shardkv large\xff\x01"
-"""What a reference begins with. A value that begins so has a file, too, however short it is."""
+"""The prefix of a reference. A value with this prefix is stored in a file even if it is short."""
 INDEX: Final = b"\xff" * 33
-"""What the keys of index rows begin with: above every key that anybody asks for."""
+"""The key prefix of index rows. It sorts after every key that callers use."""
 DEAD_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Once so much waits for a flush to be deleted, there should be one ..."""
+"""Flush once this many bytes of obsolete files are waiting for a flush before they can be
+deleted.
+"""
 DEAD_SECONDS: Final = 600.0
-"""... and after so long, if it is less. Each adds a quarter of a kilobyte to LevelDB's MANIFEST,
-which only the next start writes anew: 13 MB in a year."""
+"""Flush after this long if fewer bytes are waiting. Each flush adds about 250 bytes to LevelDB's
+MANIFEST, which is rewritten only at startup. At this interval that is 13 MB per year.
+"""
 OPEN_MAX: Final = 16
-"""Files that are written before they are synced: a process may not open many."""
+"""Maximum number of files written before they are synced, which limits open file descriptors."""
 HEAD_BYTES: Final = 64
-"""How much of a value may differ from what the log wrote: it lies in the reference."""
+"""Number of leading bytes of a value that may differ from the log's file. They are stored in the
+reference.
+"""
 END_BYTES: Final = 256
-"""How far from the end of a file a value may end that is linked."""
+"""Maximum distance between the end of a linked value and the end of its file."""
 PROBE_BYTES: Final = 32
 LINK_SHARE: Final = 4 / 5
-"""A link keeps the whole file while the value lives, so the value must have at least this share of
-it. In a batch, or a chunk of a shard, many lie in one file."""
+"""Minimum fraction of a file that a value must occupy to be linked, because a link retains the
+whole file. A batch or a shard transfer chunk puts many values into one file.
+"""
 LOOKS_MAX: Final = 4
-"""How many files are read through to find one to link, if many begin and end as the value does."""
+"""Maximum number of files compared in full when several start and end like the value."""
 PLACE_BYTES: Final = 28
-"""Sizes are known for keys that share so many first bytes: in the data database, a copy of a shard.
+"""Length of the key prefix by which sizes are tracked. In the data database, it identifies one
+generation of a shard.
 """
 
-_PLACE: Final = Struct(">QQQI")  # number, where the content begins in the file, its length, crc32
+_PLACE: Final = Struct(">QQQI")  # file number, offset, length, CRC-32
 _NUMBER: Final = Struct(">Q")
 _NAME: Final = re.compile("[0-9a-f]{16}")
 _HEAD_AT: Final = len(MARK) + _PLACE.size
@@ -77,16 +84,16 @@ Delete = Callable[[bytes], object]
 
 
 class Reference(NamedTuple):
-    """What LevelDB holds in the place of a large value: `head`, and then what a file has."""
+    """What LevelDB stores instead of a large value. The value is `head` plus the file's content."""
 
     file: int
-    """Its number."""
+    """The file number."""
     begin: int
-    """Where the content begins in it ..."""
+    """The offset of the content in the file."""
     length: int
-    """... and its length."""
+    """The length of the content."""
     checksum: int
-    """crc32 of the content."""
+    """The CRC-32 of the content."""
     head: bytes = b""
 
     def encode(self) -> bytes:
@@ -99,33 +106,33 @@ def decode_reference(raw: bytes) -> Reference:
 
 
 class ValueDamaged(Exception):
-    """The file of a value is gone or holds something else."""
+    """A value's file is missing or corrupt."""
 
 
 class ValueFile(NamedTuple):
-    """A file that the log has written."""
+    """A file written by the log database."""
 
     file: Path
     size: int
     end: bytes
-    """Its last bytes."""
+    """The file's last bytes."""
 
 
 class RecentValueFiles:
-    """What a node's log has written to files lately, for its data database to link."""
+    """The files that the log database wrote recently, which the data database may link."""
 
     def __init__(self) -> None:
-        self._files: deque[ValueFile] = deque(maxlen=1024)  # two threads use it, in whole steps
+        self._files: deque[ValueFile] = deque(maxlen=1024)  # two threads use it, atomically
 
     def note(self, written: ValueFile) -> None:
-        """The file is synced."""
+        """Record a file that has been synced."""
         self._files.append(written)
 
     def link(self, value: bytes, to: Path) -> int | None:
-        """Make `to` a link of a file that has all of `value` but its first `HEAD_BYTES`.
+        """Hard-link `to` to a file that contains `value` without its first `HEAD_BYTES`.
 
         Returns:
-            Where these bytes begin in it; None if there is no such file, or no link can be made.
+            The offset of those bytes in the file, or None if no file matches or linking fails.
         """
         length, looks = len(value) - HEAD_BYTES, 0
         first, last = value[HEAD_BYTES : HEAD_BYTES + PROBE_BYTES], value[-PROBE_BYTES:]
@@ -134,7 +141,7 @@ class RecentValueFiles:
             begin = size - len(end) + at + PROBE_BYTES - length
             if at < 0 or begin < 0 or length < size * LINK_SHARE:
                 continue
-            with contextlib.suppress(OSError):  # it was deleted
+            with contextlib.suppress(OSError):  # the file was deleted
                 if _read(file, begin, len(first)) != first:
                     continue
                 looks += 1
@@ -147,14 +154,14 @@ class RecentValueFiles:
 
 
 class LargeValues:
-    """The files of one database. What is said of a *thread* is called in the one that writes.
+    """The large-value files of one database.
 
     Args:
         path: The database's directory.
         index: All index rows.
-        source: Where this database may find files to link.
-        sink: Who is told of those that it writes.
-        least: How long a value is that gets a file.
+        source: Files that this database may link.
+        sink: Records the files that this database writes.
+        least: The minimum size of a value that is stored in a file.
     """
 
     def __init__(
@@ -170,36 +177,38 @@ class LargeValues:
         self._source, self._sink = source, sink
         self.least = least
         self.held: dict[bytes, tuple[int, int]] = {}
-        """For each key whose value has a file: its number, and the value's size."""
-        self._sizes: dict[bytes, int] = {}  # of all files, by what their keys begin with
+        """The file number and value size for each key whose value is in a file."""
+        self._sizes: dict[bytes, int] = {}  # total value size by key prefix
         for row, said in index:
             number, size = _NUMBER.unpack(row[len(INDEX) :])[0], _NUMBER.unpack_from(said)[0]
             self._hold(said[_NUMBER.size :], number, size)
         self._made = self._directory.is_dir()
         self.used = self._made
-        """Whether LevelDB may hold references."""
-        self._dead: list[int] = []  # files whose rows were forgotten
+        """Whether LevelDB may contain references."""
+        self._dead: list[int] = []  # files whose rows were overwritten or deleted
         self.dead_bytes = 0
-        """The size of their values."""
+        """The total size of the values in obsolete files."""
         self._next = 1 + self._find({number for number, _ in self.held.values()})
-        self._open: list[tuple[int, ValueFile]] = []  # files that are to be synced
-        self._unsettled = False  # whether there are new names
-        self._ended: deque[int] = deque()  # files of dead rows that no crash brings back
-        self._views: dict[int, None] = {}  # the oldest first
+        self._open: list[tuple[int, ValueFile]] = []  # files waiting to be synced
+        self._unsettled = False  # whether the directory needs an fsync
+        self._ended: deque[int] = deque()  # obsolete files that no crash can make live again
+        self._views: dict[int, None] = {}  # open views, oldest first
         self._views_made = 0
-        self._waiting: deque[tuple[int, list[int]]] = deque()  # files, and the last view before
-        self._loop: asyncio.AbstractEventLoop | None = None  # there is one once files wait
+        self._waiting: deque[tuple[int, list[int]]] = deque()  # (last view opened, files to delete)
+        self._loop: asyncio.AbstractEventLoop | None = None  # set once files are waiting
         self._removals: SimpleQueue[list[int] | None] = SimpleQueue()
         self._remover: Thread | None = None
 
-    # In the thread. A value has a file if it has `least` bytes, or begins with `MARK`.
+    # Methods for the writer thread. A value is stored in a file if it has at least `least` bytes or
+    # starts with `MARK`.
 
     def put(self, key: bytes, value: bytes, put: Put, delete: Delete) -> int:
-        """Write a value's file, and put what refers to it into a batch. `settle` comes before that
-        batch is written.
+        """Write a value's file, and add its reference and index row to a batch.
+
+        The caller must call `settle` before writing the batch.
 
         Returns:
-            How many bytes were put into the batch.
+            The number of bytes added to the batch.
         """
         self.forget(key, delete)
         if not self._made:
@@ -227,7 +236,7 @@ class LargeValues:
         return len(reference) + len(said) + len(INDEX)
 
     def forget(self, key: bytes, delete: Delete) -> None:
-        """A key gets another value, or none: delete the index row of its file, if it has one."""
+        """Delete the index row of a key's file, if any, when the key is overwritten or deleted."""
         held = self.held.pop(key, None)
         if held is not None:
             number, size = held
@@ -240,7 +249,7 @@ class LargeValues:
                 del self._sizes[place]
 
     def settle(self) -> None:
-        """Sync the files and names that were made since the last call."""
+        """Sync the files and directory entries created since the last call."""
         if self._unsettled:
             self._sync()
             sync_directory(self._directory)
@@ -257,10 +266,11 @@ class LargeValues:
                 self._sink.note(written)
 
     def remove_left(self) -> None:
-        """Delete what a crash has left, now rather than once a write has ended.
+        """Delete the files orphaned by a crash now, instead of after the first durable write.
 
-        This is for a database whose log is not trusted: each start writes anew what no flush has
-        covered. A program that opens it for moments only would never flush it, and fill the disk.
+        This is for a database whose WAL is not trusted, where each startup rewrites everything that
+        was not flushed. A program that opens it only briefly would never flush, and would fill the
+        disk.
         """
         left, self._dead = self._dead, []
         self.dead_bytes = 0
@@ -268,19 +278,19 @@ class LargeValues:
             self._remove(left)
 
     def ended(self) -> None:
-        """No crash brings back the rows that were forgotten until now."""
+        """Record that all overwrites and deletes so far are durable."""
         if self._dead:
             self._ended.extend(self._dead)
             self._dead.clear()
             self.dead_bytes = 0
 
-    # On the loop
+    # Methods for the event loop
 
     def read(self, value: bytes) -> bytes:
-        """What LevelDB holds of a value, or the value that it refers to.
+        """Return the value that a stored reference points to, or `value` if it is not a reference.
 
         Raises:
-            ValueDamaged: its file is gone, or damaged.
+            ValueDamaged: The file is missing or corrupt.
         """
         if not value.startswith(MARK):
             return value
@@ -292,42 +302,45 @@ class LargeValues:
             raise ValueDamaged(f"{file}: {error.strerror}") from error
         if len(content) != length or crc32(content) != checksum:
             raise ValueDamaged(f"{file}: wrong length or checksum")
-        if self._sink is not None:  # a log that is read at a start: its entries are applied again
+        if self._sink is not None:  # entries read from the log at startup will be applied again
             self._sink.note(_written(file, content))
         return head + content if head else content
 
     def rows(
         self, rows: Iterator[tuple[bytes, bytes]], fail: Callable[[BaseException], NoReturn]
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Rows of LevelDB's, with their values. They were looked at in this turn of the loop."""
+        """Resolve references in `rows`, which must have been opened in this event loop callback."""
         return _Rows(self, rows, fail) if self.used else rows
 
     def size(self, lo: bytes, hi: bytes) -> int:
-        """About how many bytes the files of a range of keys have."""
+        """Return the approximate size of the files in a key range."""
         first = lo[:PLACE_BYTES]
-        sizes = self._sizes.copy()  # in one step: the thread changes it
+        sizes = self._sizes.copy()  # an atomic copy, because the writer thread modifies it
         return sum(size for place, size in sizes.items() if first <= place < hi)
 
     def view(self) -> int:
-        """Whoever looks at LevelDB's rows now, to read their values later, opens a view."""
+        """Open a view, which keeps the files of all current rows until it is closed."""
         self._views_made += 1
         self._views[self._views_made] = None
         return self._views_made
 
     def close_view(self, view: int) -> None:
-        """By any thread, at any moment: the last who knows of an iterator may be one that collects
-        garbage. So nothing is decided here."""
+        """Close a view.
+
+        The garbage collector can call this from any thread at any time, so it leaves the deletion
+        of files to the event loop.
+        """
         self._views.pop(view, None)
         if self._waiting and self._loop is not None:
-            with contextlib.suppress(RuntimeError):  # the loop was closed: the next start does it
+            with contextlib.suppress(RuntimeError):  # loop closed: the next startup deletes them
                 self._loop.call_soon_threadsafe(self._remove_unneeded)
 
     def remove(self) -> None:
-        """Delete the files whose rows have `ended`, as soon as no view needs them."""
+        """Delete the files released by `ended` as soon as no view needs them."""
         if self._ended:
             files = [self._ended.popleft() for _ in range(len(self._ended))]
             self._loop = asyncio.get_running_loop()
-            self._waiting.append((self._views_made, files))  # first: who closes a view looks here
+            self._waiting.append((self._views_made, files))  # first, for `close_view` to see
             self._remove_unneeded()
 
     def _remove_unneeded(self) -> None:
@@ -336,19 +349,19 @@ class LargeValues:
             self._remove(self._waiting.popleft()[1])
 
     def close(self) -> None:
-        """Wait until the files are deleted that nobody needs.
+        """Wait for pending file deletions.
 
-        What a view still needs is left to the next start. This object must delete nothing after
-        that: the numbers are given again.
+        Files that a view still needs are left for the next startup. This object must not delete
+        anything afterward, because file numbers can be reused.
         """
         self._waiting.clear()
         if self._remover is not None:
             self._removals.put(None)
             self._remover.join()
-        while self._open:  # if a write has failed
+        while self._open:  # left over from a failed write
             os.close(self._open.pop()[0])
 
-    # How
+    # Internals
 
     def _remove(self, files: list[int]) -> None:
         if self._remover is None:
@@ -360,7 +373,7 @@ class LargeValues:
     def _unlink(self) -> None:
         while (files := self._removals.get()) is not None:
             for number in files:
-                with contextlib.suppress(OSError):  # the next start finds it
+                with contextlib.suppress(OSError):  # the next startup retries
                     self._file(number).unlink()
 
     def _hold(self, key: bytes, number: int, size: int) -> None:
@@ -381,18 +394,19 @@ class LargeValues:
             left = left[os.write(handle, left) :]
 
     def _find(self, needed: set[int]) -> int:
-        """Look which files are there; returns the highest number.
+        """Compare the files on disk with the index, and return the highest file number.
 
-        What a crash has left is deleted once a write has ended, or by `remove_left`. Until then
-        somebody may find that LevelDB has lost rows, and put its files back.
+        Orphaned files are deleted only after the first durable write, or by `remove_left`. Until
+        then, it may still turn out that LevelDB has lost rows, and an operator can restore its
+        files.
 
         Raises:
-            DataUnusable: a file is gone that is needed.
+            DataUnusable: A referenced file is missing.
         """
         files = self._directory.iterdir() if self._made else ()
         found = {int(file.name, 16) for file in files if _NAME.fullmatch(file.name)}
         self._dead += sorted(found - needed)
-        self.dead_bytes = len(self._dead)  # at least
+        self.dead_bytes = len(self._dead)  # a lower bound
         if gone := needed - found:
             raise DataUnusable(
                 f"{self._file(min(gone))}: large-value file is missing, along with "
@@ -403,7 +417,7 @@ class LargeValues:
 
 
 class _Rows:
-    """Rows of LevelDB's with their values, and the view that they need while they are read."""
+    """An iterator that resolves references and holds a view for as long as it exists."""
 
     def __init__(
         self,
@@ -433,7 +447,7 @@ def _written(file: Path, value: bytes) -> ValueFile:
 
 
 def _link(file: Path, to: Path) -> bool:
-    """Returns False if none can be made: on another disk, say, or as the file has too many."""
+    """Create a hard link. Return False if that fails, as across disks or at the link limit."""
     try:
         os.link(file, to)
     except OSError:

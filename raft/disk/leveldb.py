@@ -1,32 +1,33 @@
-"""The database: LevelDB, with something done about each way in which it was measured to lose data,
-to crash or to get slow. `leveldb_files.py` and `leveldb_reclaim.py` have more of them. Only these
-modules and `leveldb_rows.py` import plyvel.
+"""The LevelDB adapter, with workarounds for observed data loss, crashes and slowdowns.
 
-Losing data:
+`leveldb_files.py` and `leveldb_reclaim.py` contain further workarounds. Only these modules and
+`leveldb_rows.py` import plyvel.
 
-- Without `paranoid_checks` a flipped bit silently drops acknowledged records; without
-  `verify_checksums` a wrong value is read. Both are always on.
-- Only an explicit `create` creates a database, and never where there is one already.
-- After a failed append LevelDB goes on with a hole in its log, and after a failed fsync the page
-  cache shows what is not on the disk. So any storage exception ends the process (`on_failure`), and
-  `repair_db` is never called.
+Data loss:
+
+- Without `paranoid_checks`, a flipped bit silently drops acknowledged records. Without
+  `verify_checksums`, a read can return a wrong value. Both are always enabled.
+- Only an explicit `create` creates a database, and never over an existing one.
+- After a failed append, LevelDB continues with a hole in its WAL. After a failed fsync, the page
+  cache shows data that is not on disk. Any storage exception therefore terminates the process
+  (`on_failure`), and `repair_db` is never called.
 
 Crashes:
 
-- To close a database while a call runs is a segmentation fault. So `close` waits for the threads.
+- Closing a database during a call causes a segmentation fault, so `close` waits for the threads.
 
-Speed:
+Performance:
 
-- `DB.get` makes LevelDB merge tables: if it has to look into a second table, that counts against
-  the first, which after some hundred times is merged with all that it overlaps in the next level.
-  With five million keys that was three quarters of all merging, since each put looks its key up. An
-  iterator counts only one look in thousands, so an iterator reads single rows as well.
-- An iterator that looks for an absent row goes on to the next row there is, past all deleted ones
-  between. If that takes long, `DB.get` is used for a while: its merging removes the deleted rows.
-  `DB.get` is also used while hardly anybody writes: it then merges each table once, after which a
-  read finds its row in the first table that it looks into.
-- Rows that need no sync gain nothing from being given to LevelDB one by one. They gather in memory
-  (`write_buffer.py`), and the thread gives it many at once.
+- `DB.get` triggers seek compactions. A lookup that has to check a second table counts against the
+  first, which after a few hundred such lookups is compacted with all overlapping tables in the next
+  level. Every put looks up its key, so with 5 million keys this caused three quarters of all
+  compaction. Iterators count only one in thousands of reads, so point reads use an iterator too.
+- An iterator that seeks a missing key skips all tombstones up to the next live row. If that is
+  slow, `DB.get` is used for a while, because its compactions remove the tombstones. `DB.get` is
+  also used while there are few writes. It then compacts each table once, after which every read
+  finds its row in the first table it checks.
+- Unsynced writes gain nothing from reaching LevelDB one at a time. They are buffered in memory
+  (`write_buffer.py`), and the writer thread writes them in large batches.
 """
 
 import asyncio
@@ -93,43 +94,51 @@ from raft.ports import LateWrite, Write
 __all__ = ["DATA_OPTIONS", "LOG_OPTIONS", "LevelDB", "LevelDBOptions"]
 
 RUN_BATCH_MIN: Final = 100
-"""A batch is searched for runs of deletes if it is a clean-up's, or has at least this many rows."""
+"""A batch is scanned for runs of deletes if it is a cleanup or has at least this many rows."""
 BUFFER_BYTES_MAX: Final = 8 * MIB
-"""Un-synced rows are handed to LevelDB once this much has gathered."""
+"""Buffered writes are submitted to LevelDB when they reach this size."""
 BUFFER_BEHIND_MAX: Final = 4 * BUFFER_BYTES_MAX
-"""If LevelDB is this far behind, writers are asked to wait until half of it is done (`relief`)."""
+"""Backpressure (`relief`) starts when this many bytes are queued for LevelDB, and ends at half as
+many.
+"""
 RANGE_ROWS: Final = 16
-"""A range has to walk over all rows that gather. If there are more than this, they are handed over
-first, so that the next ranges need not do it again."""
+"""A range scan has to check every buffered row. If there are more than this, the buffer is
+submitted first, so that later scans need not check them again.
+"""
 BATCHES_WAITING: Final = 8
 RANGE_ROWS_BUSY: Final = 2048
-"""While `BATCHES_WAITING` batches wait for LevelDB, a range hands rows over only past this many."""
+"""Replaces `RANGE_ROWS` while `BATCHES_WAITING` or more batches are queued for LevelDB."""
 READER_SECONDS: Final = 1.0
-"""How long the iterator that reads single rows is used before it is renewed. While it is open, the
-old copies of tables that were merged stay on the disk."""
+"""Lifetime of the iterator used for point reads. While it is open, it keeps the input tables of
+finished compactions on disk.
+"""
 SLOW_MISS_SECONDS: Final = 0.0002
-"""An iterator that takes longer than this to miss a row has probably walked over deleted ones."""
+"""An iterator that takes longer than this to find that a key is missing has probably skipped
+tombstones.
+"""
 MISS_SHARE: Final = 0.001
-"""After a slow miss `DB.get` is used for as long as keeps the time spent on such misses below this
-share."""
+"""After a slow miss, `DB.get` is used long enough to keep slow misses below this fraction of the
+time.
+"""
 QUIET_SECONDS: Final = 10.0
 QUIET_ROWS: Final = 1000
-"""If no more rows than this were written within `QUIET_SECONDS`, the merging of `DB.get` is worth
-its cost: at that rate new rows fill a table only once in a quarter of an hour."""
+"""If at most this many rows were written in `QUIET_SECONDS`, the compactions that `DB.get` triggers
+are worth their cost. At that rate, new rows fill a table only every 15 minutes.
+"""
 _YIELD_ROWS: Final = 256
-"""After this many rows the thread that hands them to LevelDB lets the loop run."""
+"""The writer thread yields to the event loop after this many rows."""
 
 
 class LevelDB:
-    """An ordered bytes map on disk; the ports' `Disk`. Made by `open` or `create`.
+    """A `raft.ports.Disk` backed by LevelDB. Use `open` or `create` to get an instance.
 
-    Reads run on the loop; writes go through one thread. The batches that `sync` is given in one
-    turn of the loop become one batch and one fsync, and all that come meanwhile become the next.
-    The batches that `write` is given gather in memory until the thread hands them over. A database
-    is written either by `sync` alone or by `write` alone: otherwise their order would be open.
+    Reads run on the event loop, and writes on one writer thread. All `sync` calls in one event loop
+    iteration share one batch and one fsync, and calls made in the meantime form the next batch.
+    Batches passed to `write` are buffered in memory until they are submitted to the thread. A
+    database must use only `sync` or only `write`, because the order between the two is undefined.
     """
 
-    takes_late_rows = True  # they gather in a `WriteBuffer`, which makes their bytes when needed
+    takes_late_rows = True  # `WriteBuffer` encodes them on demand
 
     def __init__(
         self,
@@ -160,7 +169,7 @@ class LevelDB:
             bloom_filter_bits=options.bloom_filter_bits,
         )
         try:
-            sync_directory(path)  # LevelDB does not, after it has renamed CURRENT
+            sync_directory(path)  # LevelDB does not do this after renaming CURRENT
             allow_info_log_rotation(path / NOTES)
             self._large = LargeValues(
                 path,
@@ -170,36 +179,36 @@ class LevelDB:
                 least=maxsize if options.compression else options.large_bytes,
             )
         except BaseException:
-            self._db.close()  # whoever keeps the error keeps this object, and LevelDB's lock
+            self._db.close()  # a retained exception would keep this object and LevelDB's lock alive
             raise
         self._reader: plyvel.RawIterator | None = None
         self._reader_timer: asyncio.TimerHandle | None = None
         self._reader_from = inf if options.bloom_filter_bits else 0.0
-        """Until then `DB.get` reads single rows, not an iterator, which asks no filter."""
+        """Until this time, point reads use `DB.get`. Iterators do not use Bloom filters."""
         self._counted_from = self._busy_at = perf_counter()  # see `_count_rows`
         self._counted = 0
         self._worker = Worker(f"leveldb-{path.name}")
         self._room = WalPreallocator(path)
         self._buffer = WriteBuffer()
         self._yields = False
-        self._behind = 0  # bytes of the batches on their way to LevelDB
+        self._behind = 0  # bytes queued for the writer thread
         self.relief: asyncio.Future[None] | None = None
         self._reclaimer = Reclaimer(path, self._db, self._worker, self._hand_over, self._job)
         self._gathered: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
         self._under_way: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
         self._scheduled = False
-        self._flush: asyncio.Future[None] | None = None  # under way
-        self._flush_next: asyncio.Future[None] | None = None  # begins after it
+        self._flush: asyncio.Future[None] | None = None  # the running flush
+        self._flush_next: asyncio.Future[None] | None = None  # the flush that follows it
         self._idle: asyncio.Future[None] | None = None  # `close` waits for it
         self._dead_timer: asyncio.TimerHandle | None = None
         self.when_large: Callable[[], object] | None = None
-        """Called once, when the first rows that `write` was given have files of their own."""
+        """Called once, when a batch from `write` is first stored while large-value files exist."""
         self.syncs: Final = Histogram()
-        """How long the thread's synced batches took."""
+        """The latency of synced batches."""
         self.reads_of_memory = 0
-        """Single rows that were read, and had been written so lately that LevelDB was not asked."""
+        """The number of point reads served from the write buffer."""
         self.reads_of_tables = 0
-        """Single rows that LevelDB was asked for."""
+        """The number of point reads that went to LevelDB."""
 
     # Opening
 
@@ -211,11 +220,11 @@ class LevelDB:
         *,
         on_failure: OnFailure = abort_process,
     ) -> "LevelDB":
-        """Create an empty database in a directory that is new or holds none.
+        """Create an empty database in a directory that is new or contains no database.
 
         Raises:
-            DataUnusable: there is data already, or the directory cannot be made.
-            DataInUse: somebody has it open.
+            DataUnusable: The directory already contains data or cannot be created.
+            DataInUse: The database is already open.
         """
         try:
             path.mkdir(parents=True, exist_ok=True)
@@ -240,17 +249,17 @@ class LevelDB:
         on_failure: OnFailure = abort_process,
         written: RecentValueFiles | None = None,
     ) -> "LevelDB":
-        """Open a database that was created before; never creates one.
+        """Open an existing database.
 
         Args:
-            trust_log: Whether all writes were synced. If not, only the tables count: the
-                write-ahead logs are moved to a subdirectory, and the next start deletes them.
-            written: Large values that the database whose log is trusted has written: the other one
-                need not write them again.
+            trust_log: Whether all writes were synced. If not, only the tables are used. The WAL
+                files are moved to a subdirectory and deleted at the next startup.
+            written: The large-value files written by the database with the trusted WAL, which the
+                other database links instead of rewriting.
 
         Raises:
-            DataUnusable: it is not there, or damaged.
-            DataInUse: somebody has it open.
+            DataUnusable: The database is missing or corrupt.
+            DataInUse: The database is already open.
         """
         if not path.is_dir():
             raise DataUnusable(f"{path}: not initialized; create the node first")
@@ -305,7 +314,7 @@ class LevelDB:
 
     @property
     def has_large_values(self) -> bool:
-        """Whether values lie in files of their own, or did."""
+        """Whether this database has ever stored a value in a separate file."""
         return self._large.used
 
     # Reading
@@ -319,7 +328,7 @@ class LevelDB:
         begun = perf_counter()
         try:
             if begun < self._reader_from or begun > self._busy_at + QUIET_SECONDS:
-                self._close_reader()  # it would keep the tables that are merged now on the disk
+                self._close_reader()  # it would keep compacted tables on disk
                 held: bytes | None = self._db.get(key, None, verify_checksums=True)
                 return held if held is None else self._large.read(held)
             rows = self._reader or self._open_reader()
@@ -334,10 +343,9 @@ class LevelDB:
         return None
 
     def _note_slow_miss(self, rows: "plyvel.RawIterator", key: bytes) -> None:
-        """An absent row took long to look for: find out whether deleted rows are the reason.
+        """Check whether a slow miss was caused by tombstones, and if so, use `DB.get` for a while.
 
-        This thread may just have lost the processor, or waited for the disk. So look once more, and
-        if that is slow, too, let `DB.get` read for a while.
+        The thread may only have been preempted or waiting for the disk, so the seek is timed again.
         """
         begun = perf_counter()
         rows.seek(key)
@@ -346,10 +354,10 @@ class LevelDB:
             self._reader_from = begun + took / MISS_SHARE
 
     def _open_reader(self) -> "plyvel.RawIterator":
-        """Open an iterator over what LevelDB holds now.
+        """Open an iterator over LevelDB's current contents.
 
-        It does not see later rows. So it must be closed as soon as LevelDB was given more, and the
-        buffer has dropped them.
+        It does not see later writes, so it must be closed as soon as more rows have moved from the
+        buffer to LevelDB.
         """
         if self._reader_timer is None:
             loop = asyncio.get_running_loop()
@@ -369,7 +377,7 @@ class LevelDB:
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Rows with `lo <= key < hi` as they stand now, whatever is written while iterating."""
+        """Iterate over the rows with `lo <= key < hi`, as they are at the time of the call."""
         self._make_way()
         writes = self._buffer.written(lo, hi)
         rows = rows_between(
@@ -380,10 +388,10 @@ class LevelDB:
     def heads(
         self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
     ) -> list[Head]:
-        """The first rows of many ranges; see `raft/disk/range_heads.py`.
+        """Return the first rows of each range. See `raft/disk/range_heads.py`.
 
-        One iterator of LevelDB goes from range to range. `range` would make two for each, which
-        costs more than reading all the rows that a list shows.
+        One LevelDB iterator serves all ranges. `range` would create two for each, which costs more
+        than reading all the rows of a listing.
         """
         if not ranges:
             return []
@@ -419,11 +427,11 @@ class LevelDB:
         return found
 
     def _make_way(self) -> None:
-        """Before a range is read: hand over the rows that gather, if they are many.
+        """Submit the write buffer before a range scan if it holds many rows.
 
-        A range has to look at each of them, but only at a few rows of a batch that is handed over.
-        While LevelDB is busy, such batches wait, and each read looks for its row in all of them. So
-        then there should be fewer and larger ones.
+        A scan must check every buffered row, but only a few rows of a submitted batch. However,
+        while LevelDB is busy, submitted batches queue up and every read has to search all of them.
+        Fewer and larger batches are better then.
         """
         few = len(self._buffer.batches) < BATCHES_WAITING
         if len(self._buffer) > (RANGE_ROWS if few else RANGE_ROWS_BUSY):
@@ -445,7 +453,7 @@ class LevelDB:
     # Writing
 
     def write(self, batch: Sequence[LateWrite]) -> None:
-        """Apply a batch atomically. It is visible at once, and durable after a later `flush`."""
+        """Apply a batch atomically. It is visible immediately and durable after a later `flush`."""
         assert not self._under_way and not self._gathered, "cannot mix write() and sync()"
         self._check()
         self._buffer.put(batch)
@@ -454,14 +462,14 @@ class LevelDB:
             self._reclaimer.note(batch)
         if self._buffer.bytes >= BUFFER_BYTES_MAX:
             self._hand_over()
-        if self._large.used and self._dead_timer is None:  # a large value may have ended
+        if self._large.used and self._dead_timer is None:  # a file may have become obsolete
             loop = asyncio.get_running_loop()
             self._dead_timer = loop.call_later(DEAD_SECONDS, self._flush_at_last)
         if self._behind >= BUFFER_BEHIND_MAX and self.relief is None:
             self.relief = asyncio.get_running_loop().create_future()
 
     def _count_rows(self, rows: int) -> None:
-        """Note when this was busy last: when more than `QUIET_ROWS` came in `QUIET_SECONDS`."""
+        """Track the last time that more than `QUIET_ROWS` were written in `QUIET_SECONDS`."""
         now = perf_counter()
         if now > self._counted_from + QUIET_SECONDS:
             self._counted_from, self._counted = now, 0
@@ -470,7 +478,7 @@ class LevelDB:
             self._busy_at = now
 
     def sync(self, batch: Sequence[Write]) -> "asyncio.Future[None]":
-        """Apply a batch atomically and durably, along with all others of this turn of the loop."""
+        """Apply a batch atomically and durably, sharing the fsync with concurrent calls."""
         self._check()
         loop = asyncio.get_running_loop()
         future: asyncio.Future[None] = loop.create_future()
@@ -481,20 +489,19 @@ class LevelDB:
         return future
 
     def size(self, lo: bytes, hi: bytes) -> int:
-        """About how many bytes these rows take in the tables. The newest ones may not count yet."""
+        """Return the approximate size of a key range on disk. Recent writes may not be included."""
         return self._reclaimer.size(lo, hi) + self._large.size(lo, hi)
 
     def reclaim(self) -> None:
-        """Give back the space of what was deleted; for a disk that is nearly full. See
-        `Reclaimer.reclaim`."""
+        """Free the space of deleted rows on a nearly full disk. See `Reclaimer.reclaim`."""
         self._reclaimer.reclaim()
         self._flush_for_the_dead(1)
 
     async def flush(self) -> None:
-        """Return when everything written before the call is in tables.
+        """Wait until all earlier writes are stored in tables.
 
-        All calls that come while one flush runs share the next. It runs in the thread, since it
-        writes and syncs whole tables.
+        All calls made during a flush share the next one. A flush runs on the writer thread, because
+        it writes and syncs whole tables.
         """
         self._check()
         if self._flush is None:
@@ -507,9 +514,9 @@ class LevelDB:
         await asyncio.shield(shared)
 
     async def close(self) -> None:
-        """Finish what is under way, then close. Only `close` may be called after that.
+        """Wait for in-flight work and close the database. Only `close` may be called afterward.
 
-        What `write` was given and no flush has covered is lost, as in a crash.
+        Data passed to `write` but not flushed is lost, as in a crash.
         """
         if self._db.closed:
             return
@@ -528,11 +535,11 @@ class LevelDB:
         self._db.close()
         release_lock(self._owner)
 
-    # One batch at a time, in the thread
+    # Synced writes: one batch at a time, on the writer thread
 
     @property
     def waiting(self) -> int:
-        """Batches that were handed over for a sync and are not on the disk yet."""
+        """The number of `sync` batches that are not yet durable."""
         return len(self._gathered) + len(self._under_way)
 
     def _begin(self) -> None:
@@ -585,10 +592,10 @@ class LevelDB:
             self._begin()
         self._notify_closer()
 
-    # What gathered, in the thread
+    # Buffered writes and flushes
 
     def _hand_over(self) -> None:
-        """Have the thread give LevelDB all that gathered, as one batch, after the earlier ones."""
+        """Submit the buffered rows to the writer thread as one batch, after the earlier ones."""
         size = self._buffer.bytes
         batch = self._buffer.freeze()
         if batch is not None:
@@ -622,7 +629,7 @@ class LevelDB:
         joined.write()
 
     def _told(self, batch: Batch, size: int, error: BaseException | None) -> None:
-        """A batch was handed over. If that failed it stays readable, and the next call says why."""
+        """Handle a finished batch. A failed one stays readable, and the next write raises."""
         self._behind -= size
         if error is None:
             self._buffer.forget(batch)
@@ -637,13 +644,13 @@ class LevelDB:
         self._notify_closer()
 
     def _flush_for_the_dead(self, least: int) -> None:
-        """Flush if files with so many bytes wait for that to be deleted."""
+        """Flush if at least `least` bytes of obsolete files are waiting for a flush."""
         may = self._flush is None and self._failed is None and not self._db.closed
         if may and self._large.dead_bytes >= least:
             self._flush = self._begin_flush()
 
     def _flush_at_last(self) -> None:
-        """Which files are dead is known once the thread has told LevelDB of what gathers."""
+        """Submit the buffer, which reveals the obsolete files, and then flush if there are any."""
         self._dead_timer = None
         self._hand_over()
         self._worker.submit(lambda: None, lambda _: self._flush_for_the_dead(1))
@@ -655,21 +662,21 @@ class LevelDB:
         return future
 
     def _compact(self) -> None:
-        # `compact_range` flushes the memtable, whatever the range, and then compacts the tables in
-        # the range: here there are none. It does not say whether it failed. If a table could not be
-        # written, LevelDB keeps the error, and any write raises it. If the next log could not be
-        # begun, nothing was flushed, and the only sign is that there is no new log.
+        # `compact_range` flushes the memtable for any range, and then compacts the tables in the
+        # range, which is empty here. It does not report errors. If a table could not be written,
+        # LevelDB stores the error and raises it on the next write. If the next WAL file could not
+        # be created, nothing was flushed, and the only sign is that there is no new WAL file.
         before = newest_log(self.path)
         self._db.compact_range(start=BEYOND, stop=BEYOND)
         self._db.write_batch().write()
         if newest_log(self.path) == before:
-            os.close(os.open(self.path, os.O_RDONLY | os.O_CLOEXEC))  # if that fails, it says why
+            os.close(os.open(self.path, os.O_RDONLY | os.O_CLOEXEC))  # may raise the actual cause
             raise OSError("LevelDB could not create a new write-ahead log; check free disk space")
         self._large.ended()
         rotate_info_log(self.path / NOTES)
-        if not self._yields:  # not earlier: LevelDB starts its thread when it has work for it
+        if not self._yields:  # LevelDB's background thread exists only once it has had work
             self._yields = True
-            with contextlib.suppress(OSError):  # this is no failure of the storage
+            with contextlib.suppress(OSError):  # not a storage failure
                 lower_thread_priority()
 
     def _flushed(self, error: BaseException | None) -> None:
@@ -695,10 +702,10 @@ class LevelDB:
         if self._idle is not None and not self._busy:
             settle(self._idle, None)
 
-    # Failing
+    # Failure handling
 
     def _job(self, work: Callable[[], None]) -> None:
-        """Do work in the thread. If it fails, `on_failure` is called there and then."""
+        """Run `work` on a worker thread, and call `on_failure` on that thread if it fails."""
         self._check()
         try:
             work()

@@ -1,26 +1,28 @@
-"""A database's files, as they are treated before LevelDB opens them.
+"""Locking and WAL recovery, performed on a database's files before LevelDB opens them.
 
-- LevelDB syncs only its newest write-ahead log. So if some writes to a database are not synced,
-  none of its logs can be trusted: `flush` puts the rows into tables, and the next start sets the
-  logs aside (`trust_log=False`). A database's log is trusted if and only if every write is synced.
-- A power cut may leave a hole in the last record of a log that is trusted, and LevelDB then takes
-  the whole database for damaged. That record was still being written: it is cut off.
-- A second handle on a directory, even in the same process, makes LevelDB drop the lock that keeps
-  others out. So we first take an flock on a file of our own, which refuses a second handle of this
-  process, too.
+- LevelDB syncs only its newest write-ahead log (WAL) file. If some writes to a database are not
+  synced, none of its WAL files can be trusted. `flush` then stores the rows in tables, and the next
+  startup moves the WAL files aside (`trust_log=False`). A WAL is trusted if and only if every write
+  is synced.
+- A power failure can leave a hole in the last record of a trusted WAL, and LevelDB then reports the
+  whole database as corrupt. That record was still being written, so it is truncated.
+- Opening a directory a second time, even in the same process, makes LevelDB lose the lock that
+  excludes other processes. This module therefore first takes an flock on its own file, which also
+  rejects a second handle in the same process.
 
-**The torn end of a log**, and how it is told from other damage (`torn_tail_offset`). LevelDB
-forgives a log that ends early. But a power cut may also leave zeros in the middle or at the end of
-the last record, since a disk writes its sectors in any order. That happens where there is room
-ahead in the file (`preallocation.py`), or where the file system records the new length before all
-pages are written (google/leveldb#251). LevelDB then takes the whole database for damaged.
+**Distinguishing a torn write from corruption** (`torn_tail_offset`). LevelDB tolerates a WAL that
+ends early. But a power failure can also leave zeros in the middle or at the end of the last record,
+because a disk writes sectors in any order. This happens if the file is preallocated
+(`preallocation.py`), or if the file system records the new length before all pages are written
+(google/leveldb#251).
 
-The last record was still being written, and nobody was told that it is durable. So it may be cut
-off, as if the log had ended before it. Any earlier record was synced before the next one was begun,
-so zeros cannot be explained there: a record that others follow is never cut off.
+The last record had not been acknowledged, so it is safe to truncate it as if the WAL had ended
+earlier. Every other record was synced before the next one was started, so a power failure cannot
+explain zeros in it. A record that is followed by others is never truncated.
 
-The format of a log: blocks of 32 KiB, and in them fragments. A fragment begins with a checksum (4
-bytes), its length (2), and its kind (1): a whole record, or the first, a middle or the last part.
+A WAL file consists of 32 KiB blocks that contain fragments. Each fragment starts with a checksum (4
+bytes), a length (2 bytes) and a type (1 byte): a full record, or the first, a middle or the last
+part of one.
 """
 
 import contextlib
@@ -42,22 +44,22 @@ from raft.errors import DataInUse, DataUnusable
 log = logging.getLogger("raft.disk.leveldb")
 
 OWNER: Final = "OWNER"
-"""The file that is locked while a database is open. Its content means nothing."""
+"""The file that is locked while a database is open. Its content is unused."""
 SET_ASIDE: Final = "set-aside"
 NOTES: Final = "LOG"
 NOTES_BYTES_MAX: Final = 1024 * 1024
 
 
 def allow_info_log_rotation(notes: Path) -> None:
-    """Let the file `LOG`, in which LevelDB notes what it does, be cut while it is open.
+    """Put LevelDB's info log (`LOG`) into append mode, so that it can be truncated while open.
 
-    It gets a kilobyte with each flush, and only the next start begins another one. LevelDB does not
-    open it for appending: cut off, it would go on where it was, behind a hole.
+    The file grows by about 1 KB per flush, and LevelDB rotates it only at startup. Without append
+    mode, LevelDB would continue at its old offset after a truncation and leave a hole.
     """
-    with contextlib.suppress(OSError):  # where there is no /proc it grows
+    with contextlib.suppress(OSError):  # without /proc, the file keeps growing
         own = notes.stat()
         for file in Path("/proc/self/fd").iterdir():
-            with contextlib.suppress(OSError):  # another thread has closed it
+            with contextlib.suppress(OSError):  # another thread closed the descriptor
                 number = int(file.name)
                 if os.path.samestat(os.fstat(number), own):
                     flags = fcntl.fcntl(number, fcntl.F_GETFL)
@@ -65,8 +67,8 @@ def allow_info_log_rotation(notes: Path) -> None:
 
 
 def rotate_info_log(notes: Path) -> None:
-    """Begin `LOG` anew if it is long; what it said is in `LOG.old`, as after a start."""
-    with contextlib.suppress(OSError):  # it is for people, who may have moved it
+    """Copy `LOG` to `LOG.old` and truncate it, if it has grown too large."""
+    with contextlib.suppress(OSError):  # an operator may have moved the file
         if notes.stat().st_size > NOTES_BYTES_MAX:
             shutil.copyfile(notes, notes.with_name("LOG.old"))
             os.truncate(notes, 0)
@@ -75,8 +77,8 @@ def rotate_info_log(notes: Path) -> None:
 def lock(path: Path) -> int:
     """Lock a file for as long as the returned descriptor is open.
 
-    An flock belongs to this descriptor alone. So a second attempt is refused even in the same
-    process; and the lock stays if another descriptor of the file is closed, unlike LevelDB's own.
+    An flock belongs to one open file. A second attempt therefore fails even in the same process.
+    Unlike LevelDB's own lock, it also survives when another descriptor for the file is closed.
     """
     try:
         owner = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -95,7 +97,7 @@ def lock(path: Path) -> int:
 
 
 def set_logs_aside(path: Path) -> None:
-    """Move a database's write-ahead logs out of LevelDB's sight; delete those moved last time."""
+    """Move a database's WAL files to a subdirectory, deleting those moved there last time."""
     aside = path / SET_ASIDE
     aside.mkdir(exist_ok=True)
     for old in aside.iterdir():
@@ -108,10 +110,11 @@ def set_logs_aside(path: Path) -> None:
 
 @contextlib.contextmanager
 def without_torn_end(path: Path, damage: "plyvel.CorruptionError") -> Iterator[None]:
-    """Within this context the log lacks its last record, if a power cut left a hole in that.
+    """Truncate the WAL's last record for the duration of the context, if it is torn.
 
-    The record stays cut off if the block succeeds: if the database can be opened without it.
-    Otherwise, or if a power cut does not explain the damage, the log is as it was.
+    The truncation is kept if the block succeeds, meaning that the database opened without the
+    record. If the block fails, or a torn write does not explain the corruption, the WAL is left as
+    it was.
     """
     newest = newest_log(path)
     whole = newest.read_bytes() if newest is not None else b""
@@ -144,7 +147,7 @@ def _cut(file: Path, end: int) -> None:
 
 
 def _put_back(file: Path, at: int, data: bytes) -> None:
-    """Write the end of a file again, from `at` on. What comes before is not touched."""
+    """Restore the end of a file from offset `at`, without touching the earlier bytes."""
     handle = os.open(file, os.O_WRONLY | os.O_CLOEXEC)
     try:
         os.pwrite(handle, data, at)
@@ -154,7 +157,7 @@ def _put_back(file: Path, at: int, data: bytes) -> None:
 
 
 def is_data(path: Path) -> bool:
-    """Whether a file is part of a database that was completed or written to."""
+    """Return whether a file belongs to a database that was fully created or written to."""
     if path.name == "CURRENT" or path.suffix in (".ldb", ".sst"):
         return True
     return path.suffix == ".log" and path.stat().st_size > 0
@@ -162,18 +165,18 @@ def is_data(path: Path) -> bool:
 
 BLOCK_BYTES: Final = 32 * 1024
 SECTOR_BYTES: Final = 512
-"""A disk writes a sector as a whole, or not at all."""
+"""The unit that a disk writes atomically."""
 PART_BYTES_MIN: Final = 4
-"""Fewer zeros than this, at the edge of a sector or at a record's end, may well be its own data."""
+"""Fewer zeros than this at a sector boundary or at the end of a record may be genuine data."""
 _HEAD: Final = Struct("<IHB")
 _WHOLE, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
 
 
 def torn_tail_offset(log: bytes) -> int | None:
-    """Where to cut a log that LevelDB calls damaged; None: a power cut does not explain that."""
+    """Return the offset at which to truncate a corrupt WAL, or None if it is not a torn write."""
     at = 0
-    begun: int | None = None  # where a record begins whose last part was not met yet
-    last = (0, 0)  # where the newest complete record begins and ends
+    begun: int | None = None  # the start of a record whose last fragment has not been seen
+    last = (0, 0)  # the start and end of the last complete record
     while at + _HEAD.size <= len(log):
         block_end = at - at % BLOCK_BYTES + BLOCK_BYTES
         if block_end - at < _HEAD.size:
@@ -181,7 +184,7 @@ def torn_tail_offset(log: bytes) -> int | None:
             continue
         _, length, kind = _HEAD.unpack_from(log, at)
         end = at + _HEAD.size + length
-        if kind == length == 0:  # nothing was written here: LevelDB goes on behind the block
+        if kind == length == 0:  # unwritten space: LevelDB skips to the next block
             at = block_end
             continue
         if kind > _LAST or end > block_end:
@@ -197,15 +200,16 @@ def torn_tail_offset(log: bytes) -> int | None:
         return begun
     start, end = last
     if log.count(0, end) < len(log) - end:
-        return end  # what follows belongs to a record whose beginning was not written
+        return end  # the rest belongs to a record whose start was not written
     return start if _has_hole(log, start, end) else None
 
 
 def _has_hole(log: bytes, start: int, end: int) -> bool:
-    """Whether a part of a record was not written.
+    """Return whether part of a record was not written.
 
-    That is a sector that holds nothing of the record, or the record's end: it is missing if the
-    process was killed while the kernel copied the record, or if the disk was full.
+    That is the case if the record's part of a sector is all zeros, or if its end is. The end is
+    missing if the process was killed while the kernel was copying the record, or if the disk was
+    full.
     """
     if not any(log[max(start, end - PART_BYTES_MIN) : end]):
         return True

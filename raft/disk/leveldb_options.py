@@ -1,18 +1,20 @@
-"""What the two databases of a node let LevelDB use."""
+"""LevelDB tuning options for a node's log and data databases."""
 
 from dataclasses import dataclass
 from typing import Final
 
 MIB: Final = 1024 * 1024
 LARGE_BYTES: Final = 128 * 1024
-"""From here on a value has a file of its own. Log entries of many small commands are shorter."""
+"""Values of at least this size are stored in separate files. Log entries that batch many small
+commands stay below it.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LevelDBOptions:
-    """What LevelDB may use.
+    """The options of one LevelDB database.
 
-    The larger `write_buffer_bytes` is, the more of its log LevelDB may have to replay at a start.
+    A larger `write_buffer_bytes` increases the amount of WAL that LevelDB may replay at startup.
     """
 
     write_buffer_bytes: int = 16 * MIB
@@ -21,16 +23,19 @@ class LevelDBOptions:
     file_bytes: int = 8 * MIB
     open_files_max: int = 256
     compression: str | None = None
-    """Of tables. Files of large values have none: where it is asked for, only what had one has one.
+    """Table compression. Large-value files are not compressed, so enabling this keeps new values in
+    the tables; existing files remain.
     """
     bloom_filter_bits: int = 0
-    """For each key, in tables that are written from now on; 0: they get no filter."""
+    """Bloom filter bits per key in newly written tables, or 0 for no filter."""
     large_bytes: int = LARGE_BYTES
-    """How long a value is that gets a file; see `large_values.py`."""
+    """The minimum size of a value that is stored in a separate file. See `large_values.py`."""
 
 
 LOG_OPTIONS: Final = LevelDBOptions(cache_bytes=8 * MIB)
-"""For the log: it is written in key order and soon deleted, and read in ranges, seldom twice."""
+"""Options for the Raft log, which is written in key order, deleted soon, and read in ranges that
+are rarely read twice.
+"""
 DATA_OPTIONS: Final = LevelDBOptions(
     write_buffer_bytes=32 * MIB,
     cache_bytes=64 * MIB,
@@ -38,14 +43,15 @@ DATA_OPTIONS: Final = LevelDBOptions(
     file_bytes=2 * MIB,
     open_files_max=1000,
 )
-"""For the state machines.
+"""Options for state machine data.
 
-- The buffer seldom fills between two flushes.
-- Small blocks: to read a row that is not in memory, LevelDB checks a whole block on each level, and
-  each put looks its key up. With two million keys that takes a fifth less than with 4 KiB.
-- No bloom filters unless they are asked for: the iterator that reads single rows asks none. With
-  them LevelDB's `get` reads instead, and misses an absent row in half of the time.
-- Small files: a synced write to the log waits while one of them is synced. While tables are merged,
-  its 99th percentile is 70 ms instead of 115.
-- No compression unless it is asked for: trying it on values that do not shrink took 30 % of a
-  node's time with a million keys."""
+- The write buffer rarely fills between two flushes.
+- Blocks are small because an uncached read checks a whole block on each level, and every put looks
+  up its key. With 2 million keys, this takes a fifth less time than with 4 KiB blocks.
+- Bloom filters are off by default, because the iterator used for point reads ignores them. If they
+  are enabled, LevelDB's `get` is used instead, and finds a key missing in half the time.
+- Files are small because a synced write to the log waits while a table is synced. During
+  compaction, its 99th percentile latency is 70 ms instead of 115 ms.
+- Compression is off by default. With 1 million keys, trying to compress incompressible values took
+  30% of a node's time.
+"""

@@ -1,10 +1,10 @@
-"""Gives the space of deleted rows back to the disk.
+"""Reclaims the disk space of deleted rows through manual compaction.
 
-LevelDB keeps deleted rows until it happens to compact them. Until then the disk is as full as
-before, and a search for the next row walks over every deleted one. So after a long run of deletes
-(of a shard that moved away, say) a thread compacts the range, a piece at a time. If the disk is
-nearly full, all ranges are compacted (`reclaim`): clients cannot write then, and without writes
-LevelDB would never compact anything again.
+LevelDB keeps deleted rows until it happens to compact them. Until then they use disk space, and
+every seek has to skip their tombstones. After a long run of deletes, such as for a migrated shard,
+a thread therefore compacts the range piece by piece. If the disk is nearly full, all ranges are
+compacted (`reclaim`), because clients cannot write then, and without writes LevelDB would never
+compact again.
 """
 
 import asyncio
@@ -27,24 +27,25 @@ from raft.ports import LateWrite
 log = logging.getLogger("raft.disk.leveldb")
 
 PIECE_BYTES: Final = 64 * MIB
-"""How much `reclaim` compacts at a time: `close` waits until it is done."""
+"""The amount that `reclaim` compacts at a time. `close` waits for the current piece."""
 RECLAIM_SHARE: Final = 0.1
-"""The share of the time that `reclaim` may take at most."""
+"""Maximum fraction of the time that `reclaim` may run."""
 RECLAIM_FREE_BYTES: Final = 384 * MIB
-"""What must be free on the disk before `reclaim` compacts a piece; if all tables together are
-smaller, a quarter more than they take is enough. LevelDB writes tables anew before it deletes the
-old ones. With the first piece it writes all of the newest tables anew, whatever that piece is."""
+"""Free space that `reclaim` needs before it compacts a piece, or 1.25 times the size of all tables
+if that is less. LevelDB writes new tables before it deletes the old ones, and the first piece
+always rewrites all of the newest tables.
+"""
 LAST: Final = b"\xff" * 32
-"""No key is greater but those of the index rows of large values, which are short."""
+"""An upper bound on all keys except the index rows of large values, which are small."""
 
 
 class Reclaimer:
-    """Compacts ranges of one database, in a thread of its own: no flush may wait for that.
+    """Compacts ranges of one database on a separate thread, so that flushes do not wait.
 
     Args:
-        writer: The thread that gives LevelDB its rows.
-        hand_over: Has `writer` give LevelDB all that gathered until now.
-        guarded: Does work in a thread. If that fails, so has the database.
+        writer: The database's writer thread.
+        hand_over: Submits the write buffer to `writer`.
+        guarded: Runs a job on a thread, and fails the database if the job fails.
     """
 
     def __init__(
@@ -65,20 +66,20 @@ class Reclaimer:
         self._tidier: Worker | None = None
         self._closing = False
         self._reclaiming = False
-        self._reclaim_from = 0.0  # not to be done again before this time
-        self._reclaimed = 0  # what `deletes` was when `reclaim` began last
+        self._reclaim_from = 0.0  # the earliest time for the next `reclaim`
+        self._reclaimed = 0  # the value of `deletes` when `reclaim` last started
         self.deletes = 1
-        """Deletes given to LevelDB; not 0, as earlier processes may have had some."""
+        """The number of deletes written. It starts at 1 to account for earlier processes."""
         self.snapshots = 0
-        """How many are open."""
+        """The number of open snapshots."""
 
     def size(self, lo: bytes, hi: bytes) -> int:
-        """About how many bytes these rows take in the tables. The newest ones may not count yet."""
+        """Return the approximate size of a key range in the tables, excluding recent writes."""
         size: int = self._db.approximate_size(lo, hi)
         return size
 
     def note(self, batch: Sequence[LateWrite]) -> None:
-        """Look for runs of deletes in what is written."""
+        """Check a written batch for runs of deletes."""
         loop = asyncio.get_running_loop()
         for lo, hi in self._runs.take(batch, loop.time()):
             self._give_back(lo, hi)
@@ -86,7 +87,7 @@ class Reclaimer:
             self._runs_timer = loop.call_later(RUN_PAUSE_SECONDS, self._end_runs)
 
     async def close(self) -> None:
-        """Begin nothing more, and finish the piece under way."""
+        """Stop starting compactions and wait for the current one."""
         self._closing = True
         if self._runs_timer is not None:
             self._runs_timer.cancel()
@@ -102,10 +103,7 @@ class Reclaimer:
             self._runs_timer = loop.call_later(RUN_PAUSE_SECONDS, self._end_runs)
 
     def _give_back(self, lo: bytes, hi: bytes) -> None:
-        """Compact a range, so that its deleted rows leave the disk.
-
-        That begins once LevelDB has been given the deletes.
-        """
+        """Compact a range to free its deleted rows, once the deletes have reached LevelDB."""
         self._hand_over()
         self._writer.submit(lambda: None, lambda _: self._tidy(lo, hi))
 
@@ -124,12 +122,12 @@ class Reclaimer:
             self._db.compact_range(start=lo, stop=hi)
 
     def reclaim(self) -> None:
-        """Give back the space of all that was deleted since the last time, piece by piece.
+        """Compact the whole database piece by piece, to free everything deleted since last time.
 
-        This is for a disk that is nearly full: call it again and again while it is. It writes all
-        tables anew, so it does nothing if nothing was deleted, and takes a tenth of the time at
-        most. It also does nothing if it might fill the disk: if there is too little room, or if an
-        open snapshot would keep the old tables.
+        Call this repeatedly while the disk is nearly full. It rewrites every table, so it runs only
+        if something was deleted, and for at most a tenth of the time. It also does nothing if it
+        could fill the disk, because there is too little free space or an open snapshot would retain
+        the old tables.
         """
         if self._reclaiming or self._closing or perf_counter() < self._reclaim_from:
             return
@@ -153,7 +151,7 @@ class Reclaimer:
             else:
                 self._tidy_worker().submit(lambda: self._guarded(self._compact_all), done)
 
-        self._writer.submit(lambda: None, begin)  # after what was handed over
+        self._writer.submit(lambda: None, begin)  # runs after the submitted batches
 
     def _may_rewrite(self) -> bool:
         needed = min(RECLAIM_FREE_BYTES, self.size(b"", LAST) * 5 // 4)
@@ -167,5 +165,4 @@ class Reclaimer:
 
 
 def _told_by_the_next_write(error: BaseException | None) -> None:
-    """Nobody waits for a compaction. A failure ends the process or, at the latest, shows in the
-    next write."""
+    """Ignore a compaction's result. A failure terminates the process or fails the next write."""

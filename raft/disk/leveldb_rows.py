@@ -1,4 +1,4 @@
-"""Reading ranges of rows from LevelDB, and snapshots of it."""
+"""Range scans and snapshots on LevelDB."""
 
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -15,7 +15,7 @@ from raft.errors import DataUnusable
 
 OnError = Callable[[BaseException], NoReturn]
 BEYOND: Final = INDEX + b"\xff" * 16
-"""Above every key, those of index rows too."""
+"""An upper bound on all keys, including index rows."""
 
 
 def rows_between(
@@ -28,7 +28,7 @@ def rows_between(
     fail: OnError,
     large: LargeValues,
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Rows as they stand now: LevelDB's iterators are made here, and read when rows are wanted."""
+    """Return a lazy scan of a range. The iterators are created now, which fixes what it sees."""
     try:
         raw = db.raw_iterator(verify_checksums=True, fill_cache=fill_cache)
         if reverse:
@@ -42,11 +42,11 @@ def rows_between(
 def _forwards(
     rows: "plyvel.Iterator", raw: "plyvel.RawIterator", lo: bytes, fail: OnError
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Rows in key order; an error if some cannot be read.
+    """Yield rows in key order, and fail if any cannot be read.
 
-    plyvel's iterator asks for LevelDB's status only if it has a row. So if it comes to a table that
-    cannot be read, it ends as if there were no more rows (plyvel 1.5.1, measured). Therefore a raw
-    iterator, which always asks, looks in the end for the row that would be next.
+    plyvel's iterator checks LevelDB's status only when it has a row, so at an unreadable table it
+    ends as if there were no more rows (observed with plyvel 1.5.1). A raw iterator always checks
+    the status, so one is used at the end to seek to the next row.
     """
     last = None
     try:
@@ -62,7 +62,7 @@ def _forwards(
 
 
 def rows_from(raw: "plyvel.RawIterator", lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Rows in key order, by a raw iterator that the caller uses again."""
+    """Yield rows in key order from a raw iterator, which stays open for the caller to reuse."""
     raw.seek(lo)
     while raw.valid() and (row := raw.item())[0] < hi:
         yield row
@@ -70,11 +70,13 @@ def rows_from(raw: "plyvel.RawIterator", lo: bytes, hi: bytes) -> Iterator[tuple
 
 
 def index_rows(db: "plyvel.DB", path: Path) -> Iterator[tuple[bytes, bytes]]:
-    """The index rows of large values: all of them, since a file without one is deleted. So a raw
-    iterator reads them (see `_forwards`).
+    """Yield all index rows of large values.
+
+    A file without an index row is deleted, so none may be skipped. This therefore uses a raw
+    iterator (see `_forwards`).
 
     Raises:
-        DataUnusable: some are damaged.
+        DataUnusable: An index row is corrupt.
     """
     raw = db.raw_iterator(verify_checksums=True)
     try:
@@ -91,7 +93,7 @@ def index_rows(db: "plyvel.DB", path: Path) -> Iterator[tuple[bytes, bytes]]:
 def head_of(
     raw: "plyvel.RawIterator", lo: bytes, hi: bytes, rows_max: int, bytes_max: int, skip: int
 ) -> Head:
-    """As `first_rows(rows_from(...), ...)`, in half the time: a list needs this for each shard."""
+    """Do `first_rows(rows_from(...), ...)` twice as fast. Listings call this for every shard."""
     rows: list[tuple[bytes, bytes]] = []
     size = 0
     valid, item = raw.valid, raw.item
@@ -111,10 +113,10 @@ def head_of(
 def _backwards(
     raw: "plyvel.RawIterator", lo: bytes, hi: bytes, fail: OnError
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Rows from the last to the first.
+    """Yield rows in descending key order.
 
-    By a raw iterator: plyvel's other one leaves out a row whose key is `lo` if it is the only one
-    (plyvel 1.5.1, measured).
+    This uses a raw iterator, because plyvel's regular one omits the row at `lo` if it is the only
+    row (observed with plyvel 1.5.1).
     """
     try:
         raw.seek(hi)
@@ -132,7 +134,7 @@ def _backwards(
 
 
 class LevelDBSnapshot:
-    """The map as it stood when the snapshot was taken; the ports' `DiskSnapshot`."""
+    """A point-in-time view of a `LevelDB`. Implements `raft.ports.DiskSnapshot`."""
 
     def __init__(
         self,

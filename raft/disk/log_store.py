@@ -1,22 +1,23 @@
-"""The logs of all replicas of a node: what a replica must not forget, whatever crash comes.
+"""Durable storage for the Raft logs and hard state of all replicas on a node.
 
-Every write is synced, and the writes of one turn of the loop share one batch and one sync (the
-`Disk` joins them). Each contains the *write number*, which the promise (`promise.py`) repeats: so a
-log that has lost its end is found out. What a save means:
+Every write is synced, and the `Disk` combines the writes of one event loop iteration into one batch
+and one fsync. Each write includes a counter, the *write number*, which is also recorded in the
+promise file (`promise.py`). This detects a database that has lost its most recent writes.
+
+A save has two guarantees:
 
 - Its future resolves once its rows are durable. If it changed the term or the vote, the promise
-  that names them must be on the disk, too. The futures of one group resolve in the order of the
-  calls, so a save of entries alone waits for a vote that was saved before it: no message ever shows
-  a term that could be forgotten.
-- The entries of a save replace all that the log has from the first one's index on, in one batch. So
-  no crash leaves a log whose end was cut off and not replaced, or two entries of different logs
-  side by side.
+  that records them must be durable too. A group's futures resolve in call order, so a save with
+  only entries waits for an earlier vote. No message can therefore carry a term that a crash could
+  lose.
+- Its entries atomically replace the log from the first entry's index onward. A crash never leaves a
+  log that is truncated without the replacement, or that mixes entries from two different logs.
 
-Entries below a log's start are garbage as soon as the start record says so. The saves that follow
-delete them in slices, which takes no further sync; what is left is found again at the next open. If
-a replica is dropped, its entries stay, and a *grave* says where they end. `sweep` deletes both
-kinds of garbage, because an idle group saves nothing, and a dropped replica never will again. It
-works in slices, too: a batch of all entries would hold up every other group of the node.
+Entries before the start of a log become garbage as soon as the start record is written. Later saves
+delete them in small batches at no extra fsync, and any that remain are found at the next startup.
+When a replica is dropped, its entries stay, and a *dropped range* record marks where they end.
+`sweep` deletes both kinds of garbage, because idle groups and dropped replicas do not save. It also
+works in small batches, because one large batch would stall every group on the node.
 """
 
 import asyncio
@@ -101,19 +102,19 @@ from raft.types import (
 __all__ = ["LogStore", "NodeIdentity", "ReplicaRecord", "ReplicaRefused", "SavedLog"]
 
 SWEEP_ROWS_MAX: Final = 256
-"""How many entries below the start of its log each save of a group deletes at most."""
+"""Maximum number of compacted entries that each save deletes."""
 HARD_STATE_BYTES: Final = 16
 
 Slots = tuple[Slot, Slot]
-Raw = bytes  # another name, since `bytes` is a method within `LogStore`
+Raw = bytes  # an alias, because `LogStore.bytes` shadows the builtin
 
 
 class ReplicaRefused(RaftError):
-    """The replica cannot be created: its group has one here, or its id was used before."""
+    """The replica cannot be created, because its group already has one here or its ID was used."""
 
 
 class SavedLog(NamedTuple):
-    """What a replica starts from. `entries` must be consumed to the end before the first save."""
+    """A replica's persisted state. `entries` must be fully consumed before the first save."""
 
     record: ReplicaRecord
     hard_state: HardState
@@ -122,7 +123,7 @@ class SavedLog(NamedTuple):
 
 
 class LogStore:
-    """The log database of one node, with its promise. Made by `create` or `open`."""
+    """A node's log database and promise file. Use `create` or `open` to get an instance."""
 
     def __init__(
         self,
@@ -133,29 +134,28 @@ class LogStore:
         write_number: int,
         boot: int,
     ) -> None:
-        """Use `create` or `open`."""
         self.identity = identity
         self.boot = boot
-        """How often this directory was opened: no earlier process of the node had this number."""
+        """The number of times this directory has been opened. It is unique to this process."""
         self._disk = disk
         self._keeper = keeper
         self._groups = groups
         self._number = write_number
         self._outstanding: dict[asyncio.Future[None], asyncio.Future[None]] = {}
-        """The futures of saves that are not over, each with the sync that it waits for."""
-        self._dropped: dict[GroupId, ReplicaId] = {}  # tombstones that may not be on the disk yet
+        """Maps the future of each unfinished save to the sync that it waits for."""
+        self._dropped: dict[GroupId, ReplicaId] = {}  # tombstones that may not be durable yet
         self._graves = read_dropped_ranges(disk)
         self._sign = sign_of(disk.get(IDENTITY_KEY) or bytes(5))
         self._flags = flags_of(disk.get(IDENTITY_KEY) or bytes(5))
 
-    # Birth and start
+    # Creating, opening and closing
 
     @classmethod
     async def create(cls, disk: Disk, slots: Slots, identity: NodeIdentity) -> "LogStore":
-        """Write the identity of a new node. If a crash cuts the creation short, call it again.
+        """Initialize the store for a new node. It is safe to call this again after a crash.
 
         Raises:
-            DataUnusable: the disk or the slots hold a node already, or what is left of one.
+            DataUnusable: The disk or the slots already contain a node's data, or remnants of it.
         """
         found = find_promise(slots)
         lived = found.promise is not None and found.promise.vows
@@ -179,16 +179,16 @@ class LogStore:
     async def open(
         cls, disk: Disk, slots: Slots, identity: NodeIdentity | None = None
     ) -> "LogStore":
-        """Read what a node left and check that it is all there; a damaged slot is repaired.
+        """Open a node's store, check that no writes were lost, and repair a corrupt promise slot.
 
         The entries themselves are checked by `load`.
 
         Args:
-            identity: Whose directory it should be, if that is known.
+            identity: The expected owner of the directory, if known.
 
         Raises:
-            DataUnusable: the data is another node's, damaged, of a newer version, or less than the
-                node had promised.
+            DataUnusable: The data belongs to another node, is corrupt, was written by a newer
+                version, or is behind the promise file.
         """
         found = find_promise(slots)
         promise = found.promise
@@ -214,7 +214,7 @@ class LogStore:
         boot = decode_number("log database, boot number", BOOT_KEY, disk.get(BOOT_KEY)) + 1
         groups = read_groups(disk)
         _check_vows(disk, groups, promise)
-        # Write the boot number, and a promise that covers it: that also repairs a damaged slot.
+        # Write the boot number and a promise that covers it, which also repairs a corrupt slot.
         number += 1
         await disk.sync(
             [
@@ -227,22 +227,28 @@ class LogStore:
         return cls(disk, keeper, promise.identity, groups, number, boot)
 
     async def put_up_sign(self, sign: int = SIGN, flags: int = 0) -> None:
-        """Let programs that know the first formats alone say that they are too old for what lies
-        here, before they look at it. (They would stop at it anyhow.)"""
+        """Raise the directory's format marker (its *sign*) to at least `sign`, and add `flags`.
+
+        Older versions then report that they are too old before they read any data. They would fail
+        on that data in any case.
+        """
         if self._sign < sign or flags & ~self._flags:
             self._flags |= flags
             await self._disk.sync([self._signed(max(sign, self._sign))])
 
     @property
     def sign(self) -> int:
-        """The highest one that was put up."""
+        """The directory's current format marker."""
         return self._sign
 
     def sign_large(self) -> None:
-        """Begin to put up the sign of large values. An entry brings it along. But a value may have
-        come by a snapshot, or have grown by small appends."""
+        """Start writing the format marker for large values.
+
+        A large entry sets the marker itself, but a large value can also arrive in a snapshot or
+        grow through small appends.
+        """
         if self._sign < SIGN_LARGE:
-            with contextlib.suppress(StorageFailed):  # who must know was told
+            with contextlib.suppress(StorageFailed):  # already reported through `on_failure`
                 self._disk.sync([self._signed(SIGN_LARGE)])
 
     def _signed(self, sign: int) -> Write:
@@ -250,34 +256,34 @@ class LogStore:
         return IDENTITY_KEY, encode_identity(self.identity, sign | self._flags)
 
     async def close(self) -> None:
-        """Wait for the saves under way, and write the last promise.
+        """Wait for in-flight saves and write the final promise.
 
-        The disk stays open: whoever opened it closes it.
+        The disk stays open, and must be closed by its owner.
         """
         while self._outstanding:
-            # If the caller of a save gave up, its future is over; only the sync still tells.
+            # A cancelled save's future is already done, so wait for its sync instead.
             ends = [s if done.cancelled() else done for done, s in self._outstanding.items()]
             await asyncio.gather(*map(asyncio.shield, ends))
-            # Callbacks take the saves that are over out of `_outstanding`. From Python 3.12 on,
-            # `gather` does not let the loop run them if all its futures are done already.
+            # Callbacks remove finished saves from `_outstanding`. Since Python 3.12, `gather` does
+            # not yield to the event loop if all of its futures are already done.
             await asyncio.sleep(0)
         await self._keeper.close()
 
     def abandon(self) -> None:
-        """Stop as a crash would: no timer of this store writes any more."""
+        """Cancel the store's timers without writing anything, as a crash would."""
         self._keeper.abandon()
 
     # Replicas
 
     def replicas(self) -> list[ReplicaRecord]:
-        """The replicas on this node, by group id."""
+        """Return the replicas on this node, in group ID order."""
         return [self._groups[gid].record for gid in sorted(self._groups)]
 
     def record(self, gid: GroupId) -> ReplicaRecord:
         return self._groups[gid].record
 
     def find(self, gid: GroupId) -> ReplicaRecord | None:
-        """The group's replica here; None if there is none."""
+        """Return the group's replica on this node, or None."""
         group = self._groups.get(gid)
         return None if group is None else group.record
 
@@ -285,7 +291,7 @@ class LogStore:
         return self._groups[gid].hard_state
 
     def tombstone(self, gid: GroupId) -> ReplicaId:
-        """The highest id of a former replica of the group on this node; 0 if there was none."""
+        """Return the highest ID of the group's former replicas on this node, or 0 if none."""
         if gid in self._dropped:
             return self._dropped[gid]
         return tombstone(self._disk, gid)
@@ -293,11 +299,12 @@ class LogStore:
     def create_replica(
         self, record: ReplicaRecord, start: SnapshotMeta, hard_state: HardState | None = None
     ) -> "asyncio.Future[None]":
-        """Create a replica whose log begins after `start`. Nothing but an explicit command does it.
+        """Create a replica whose log starts after `start`. Only explicit commands may call this.
 
         Raises:
-            ReplicaRefused: the group has a replica here, or one with this id or a higher one was
-                dropped: an id is never used again, since its votes may still be on their way.
+            ReplicaRefused: The group already has a replica here, or one with the same or a higher
+                ID was dropped. IDs are never reused, because the old replica's votes may still be
+                in flight.
         """
         gid, _, replica, _ = record
         if gid in self._groups:
@@ -319,14 +326,14 @@ class LogStore:
             (group_key(START, gid), encode_start(gid, first)),
             (group_key(TAIL, gid), encode_tail(gid, group.tail)),
         ]
-        if gid in self._graves:  # old entries would lie among the new ones: they go in this batch
+        if gid in self._graves:  # delete old entries now, or they would mix with the new ones
             rows += self._swept(gid, None)
         return self._sync(group, rows, state)
 
     def drop_replica(self, gid: GroupId) -> "asyncio.Future[None]":
-        """Delete a replica and leave a tombstone; its id never comes back on this node.
+        """Delete a replica and leave a tombstone, so that its ID is never reused on this node.
 
-        Its entries stay in their grave until `sweep` has deleted them all.
+        Its entries remain as a dropped range until `sweep` has deleted them.
         """
         group = self._groups.pop(gid)
         highest = self._dropped[gid] = max(group.record.replica, self.tombstone(gid))
@@ -338,9 +345,7 @@ class LogStore:
         return self._sync(group, rows, None, dropped=True)
 
     def sweep(self, rows_max: int) -> bool:
-        """Delete up to `rows_max` entries that nobody needs.
-
-        They are those of dropped replicas, and those below the starts of logs.
+        """Delete up to `rows_max` entries that are compacted or belong to dropped replicas.
 
         Returns:
             Whether there were any.
@@ -358,10 +363,10 @@ class LogStore:
         return True
 
     def _swept(self, gid: GroupId, rows_max: int | None) -> list[Write]:
-        """The next deletes for a grave: some of its entries and, with the last, the grave itself.
+        """Return the next deletes for a dropped range. The last batch also deletes its record.
 
         Args:
-            rows_max: How many entries at most; None: all that are left.
+            rows_max: The maximum number of entries, or None for all that remain.
         """
         lo, end = self._graves[gid]
         hi = end if rows_max is None else min(end, lo + rows_max)
@@ -374,25 +379,25 @@ class LogStore:
         return rows
 
     async def rebirth(self, record: ReplicaRecord, membership: Membership) -> None:
-        """Make a replica the first one of a new group, with all that it holds.
+        """Turn a replica into the first member of a new group, keeping its log and state.
 
-        This is for a group that has lost its majority for good (`shardkv ctl recover`). The log
-        goes on under another uuid, with an entry that makes `membership` the members. All of it is
-        one synced batch: after a crash the replica is as it was, or as it should be. Entries that
-        were not known to be committed in the old group are committed by the new one, since its only
-        voter holds them. The replica must not be running.
+        This recovers a group that has permanently lost its quorum (`shardkv ctl recover`). The log
+        continues under a new UUID, with an entry that sets `membership`. Everything is written in
+        one synced batch, so a crash leaves either the old replica or the new one. The new group
+        commits any entries that were uncommitted in the old one, because its only voter has them.
+        The replica must not be running.
 
         Args:
-            record: What the replica is from now on. It has the same gid, and the same incarnation,
-                since the state's rows stay this replica's; another uuid; and a replica id above all
-                that the old group has given out, so that no old id comes to life again.
-            membership: The new members, with `record.replica` as the only voter.
+            record: The replica's new identity. It keeps the gid, and the incarnation so that it
+                keeps its state. It needs a new UUID, and a replica ID above every ID that the old
+                group assigned, so that none is reused.
+            membership: The new membership, with `record.replica` as the only voter.
         """
         gid = record.gid
         group = self._groups[gid]
         old = group.record
-        # A save still under way would put its vote into the promise under the new id, before that
-        # id is on the disk. `shield`: a caller that gives up must not cancel the saves of others.
+        # An in-flight save would record its vote in the promise under the new ID before that ID is
+        # durable. `shield` keeps a cancelled caller from cancelling other replicas' saves.
         saves = [asyncio.shield(save) for save in self._outstanding.values()]
         await asyncio.gather(*saves, return_exceptions=True)
         assert group.loaded and self._groups[gid] is group, (
@@ -416,13 +421,14 @@ class LogStore:
         self._append(group, (entry,), rows)
         await self._sync(group, rows, group.hard_state, (entry,))
 
-    # One replica's log
+    # Log operations
 
     def load(self, gid: GroupId) -> SavedLog:
-        """What the replica starts from. Each entry, and the chain, is verified as it is iterated.
+        """Return a replica's persisted state. Entries and the hash chain are verified lazily.
 
         Raises:
-            DataUnusable: raised here or by the iterator; the message names group and index.
+            DataUnusable: The log is corrupt. The iterator can raise this too, and the message names
+                the group and index.
         """
         group = self._groups[gid]
         assert not group.pending, "cannot load a log with pending writes"
@@ -431,12 +437,12 @@ class LogStore:
     def save(
         self, gid: GroupId, hard_state: HardState | None, entries: Sequence[Entry]
     ) -> "asyncio.Future[None]":
-        """Save what a replica decided; see the module's text for what the future means.
+        """Persist hard state and entries. The module docstring describes the future's guarantees.
 
         Args:
-            hard_state: The new term and vote; None if they have not changed.
-            entries: Contiguous entries. The first follows the log's last entry or replaces an
-                earlier one, and with it all that came after that.
+            hard_state: The new term and vote, or None if they are unchanged.
+            entries: Contiguous entries. The first either follows the log's last entry, or replaces
+                an existing entry and all entries after it.
         """
         group = self._groups[gid]
         rows: list[Write] = []
@@ -456,15 +462,16 @@ class LogStore:
         return self._sync(group, rows, hard_state, entries)
 
     def reset(self, gid: GroupId, start: SnapshotMeta) -> "asyncio.Future[None]":
-        """Let a log begin anew behind an installed snapshot, in one batch.
+        """Atomically restart a log after an installed snapshot.
 
-        All entries that it held are dropped: if some were kept and differed from the group's,
-        writes would be lost (hashicorp/raft#697). If the replica's term is below the snapshot's, it
-        is raised to that in the same batch, so no crash leaves a log ahead of its replica's term.
-        The new term has no vote: if the replica had voted in it, it would have saved that.
+        All entries are discarded, because keeping any that conflict with the group's log would lose
+        writes (hashicorp/raft#697). If the replica's term is below the snapshot's, it is raised in
+        the same batch, so a crash never leaves the log ahead of the term. The new term has no vote,
+        because a vote in that term would already have been saved.
         """
         group = self._groups[gid]
-        # Entries above the new start must go in this batch; those below it are garbage, for later.
+        # Entries after the new start must be deleted in this batch. Earlier ones can be swept
+        # later.
         above = max(group.swept, start.last.index + 1)
         rows = _deletes(gid, above, group.tail.last.index + 1)
         group.drop_all(Start(start, first_link(group.record.uuid, start.last)))
@@ -478,9 +485,9 @@ class LogStore:
         return self._sync(group, rows, raised)
 
     def cut(self, gid: GroupId, start: SnapshotMeta) -> "asyncio.Future[None]":
-        """Drop the entries up to and with `start.last`, which is in the log; the rest stays.
+        """Compact the log up to and including `start.last`, which must be in the log.
 
-        Their effects must be durable already, in the tables of the data database.
+        The effects of these entries must already be durable in the data database's tables.
         """
         group = self._groups[gid]
         assert group.start.meta.last.index <= start.last.index <= group.tail.last.index
@@ -492,13 +499,11 @@ class LogStore:
         return self._sync(group, rows, None)
 
     def read(self, gid: GroupId, lo: Index, hi: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """The entries in `[lo, hi)`, verified once more.
-
-        They hold at most `bytes_max` bytes of data together, but there is at least one.
+        """Read and verify the entries in `[lo, hi)`, up to `bytes_max` bytes but at least one.
 
         Raises:
-            Compacted: `lo` lies below the first entry.
-            DataUnusable: an entry is damaged.
+            Compacted: `lo` is before the first entry.
+            DataUnusable: An entry is corrupt.
         """
         group = self._groups[gid]
         if lo < group.first:
@@ -533,24 +538,26 @@ class LogStore:
         return tuple(found)
 
     def last(self, gid: GroupId) -> EntryId:
-        """The last entry of the log; if it is empty, the one that it starts after."""
+        """Return the ID of the log's last entry, or of its snapshot if the log is empty."""
         return self._groups[gid].tail.last
 
     def start(self, gid: GroupId) -> SnapshotMeta:
         return self._groups[gid].start.meta
 
     def term_at(self, gid: GroupId, index: Index) -> Term:
-        """The term of an entry in the log, or of the one that the log starts after."""
+        """Return the term of an entry in the log, or of the entry just before its start."""
         return self._link_at(self._groups[gid], index)[0]
 
     def bytes(self, gid: GroupId) -> int:
-        """The size of the log: term, index and data of each entry, and the hard state."""
+        """Return the log's size: the term, index and data of each entry, plus the hard state."""
         group = self._groups[gid]
         held = group.totals[-1] - group.before if group.totals else 0
         return held + HARD_STATE_BYTES
 
     def floor(self, gid: GroupId, entries_max: int, bytes_max: int) -> Index:
-        """The lowest index that at most `entries_max` entries, and `bytes_max` bytes, follow."""
+        """Return the lowest index followed by at most `entries_max` entries and `bytes_max`
+        bytes.
+        """
         group = self._groups[gid]
         totals = group.totals
         surplus = (totals[-1] if totals else group.before) - bytes_max
@@ -558,12 +565,12 @@ class LogStore:
         return Index(max(group.first - 1 + dropped, group.tail.last.index - entries_max))
 
     def bytes_up_to(self, gid: GroupId, index: Index) -> int:
-        """How much smaller `bytes` is once the log is cut up to and with `index`."""
+        """Return how many bytes compacting up to and including `index` would free."""
         group = self._groups[gid]
         cut = index - (group.first - 1)
         return group.totals[cut - 1] - group.before if cut else 0
 
-    # How
+    # Internals
 
     def _append(self, group: GroupLog, entries: Sequence[Entry], rows: list[Write]) -> None:
         gid = group.record.gid
@@ -595,7 +602,7 @@ class LogStore:
         rows.append((group_key(TAIL, gid), encode_tail(gid, group.tail)))
 
     def _link_at(self, group: GroupLog, index: Index) -> tuple[Term, Raw]:
-        """The term and chain value at an index from the log's start to its end."""
+        """Return the term and chain value at `index`, which may be the log's start."""
         if index == group.start.meta.last.index:
             return group.start.meta.last.term, group.start.chain
         if index == group.tail.last.index:
@@ -642,7 +649,7 @@ class LogStore:
         group.loaded = True
 
     def _sweep(self, group: GroupLog, rows: list[Write], rows_max: int = SWEEP_ROWS_MAX) -> None:
-        """Add the deletes of some entries below the log's start to `rows`."""
+        """Append deletes for up to `rows_max` compacted entries to `rows`."""
         lo, hi = group.swept, min(group.unswept, group.swept + rows_max)
         if lo < hi:
             rows += _deletes(group.record.gid, lo, hi)
@@ -675,7 +682,7 @@ class LogStore:
             if not done.done():
                 done.set_exception(error)
             return
-        if group is None:  # a sweep: it concerns no replica's term and vote
+        if group is None:  # a sweep changes no term or vote
             self._keeper.synced(save.number)
             del self._outstanding[done]
             self._keeper.when(0, done)
@@ -702,7 +709,7 @@ class LogStore:
 
 
 class _Save(NamedTuple):
-    """A save on its way to the disk."""
+    """An in-flight save."""
 
     number: int
     group: GroupLog | None
@@ -735,12 +742,12 @@ def _check_identity(
 
 
 def _check_vows(disk: Disk, groups: dict[GroupId, GroupLog], promise: Promise) -> None:
-    """Check that the log holds the term and vote that each replica told its group."""
+    """Check that the log database has not lost any term or vote recorded in the promise."""
     for gid, replica, vowed in promise.vows:
         group = groups.get(gid)
         if group is None or group.record.replica != replica:
             if tombstone(disk, gid) >= replica:
-                continue  # dropped after that promise was written
+                continue  # the replica was dropped after the promise was written
             raise damaged(
                 f"log database, group {gid}",
                 f"replica {replica} is missing, but the promise file records it at term "

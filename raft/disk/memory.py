@@ -56,7 +56,7 @@ class MemoryDisk:
         return _done_soon()
 
     async def flush(self) -> None:
-        """Return at once, because nothing is buffered."""
+        """Return immediately, because nothing is buffered."""
 
     async def close(self) -> None:
         """Do nothing. The rows are freed with this object."""

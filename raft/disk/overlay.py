@@ -1,7 +1,7 @@
-"""The writes of the entries that are being applied, on top of the stored rows.
+"""An overlay that holds the writes of the entries being applied on top of the stored rows.
 
-Each command sees the writes of all commands before it, also of those in its own entry: so the
-second of two appends to one key builds on the first (safeguard H07).
+Each command sees the writes of all earlier commands, including those in the same entry. For
+example, the second of two appends to a key builds on the first (safeguard H07).
 """
 
 from collections.abc import Iterator, Sequence
@@ -12,14 +12,14 @@ from raft.ports import LateRow, LateWrite, Reader, Write
 
 
 class LateOverlay:
-    """A reader, and writes on top of it. They go as one batch to a disk that `TakesLateRows`."""
+    """Buffers writes on top of a reader, for a disk that `TakesLateRows`."""
 
     __slots__ = ("_base", "_get", "_rows")
 
     def __init__(self, base: Reader) -> None:
         self._base = base
         self._get = base.get
-        self._rows: dict[bytes, bytes | LateRow | None] = {}  # None: deleted here
+        self._rows: dict[bytes, bytes | LateRow | None] = {}  # None marks a delete
 
     def get(self, key: bytes) -> bytes | None:
         value = self._rows.get(key, MISSING)
@@ -37,7 +37,7 @@ class LateOverlay:
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Rows with `lo <= key < hi` as they stand now, whatever is written while iterating."""
+        """Iterate over the rows with `lo <= key < hi`, as they are at the time of the call."""
         stored = self._base.range(lo, hi, reverse=reverse)
         keys = [key for key in self._rows if lo <= key < hi]
         if not keys:
@@ -46,12 +46,12 @@ class LateOverlay:
         return merged(stored, [(key, materialize(self._rows[key])) for key in keys], reverse)
 
     def writes(self) -> Sequence[LateWrite]:
-        """The last write of each key. They belong into one atomic batch, so their order is free."""
+        """Return the last write of each key. They form one atomic batch, so order is irrelevant."""
         return list(self._rows.items())
 
 
 class Overlay(LateOverlay):
-    """An overlay for any disk: late rows are made at once."""
+    """An overlay that works with any disk, because it encodes late rows immediately."""
 
     __slots__ = ()
 

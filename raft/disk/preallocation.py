@@ -1,23 +1,22 @@
-"""Makes room ahead in LevelDB's write-ahead log, so that a synced write need not lengthen the file.
+"""Preallocates LevelDB's write-ahead log (WAL), so that synced writes do not extend the file.
 
-If a file grows with each write, each sync waits for the file system's journal: for a commit that
-all files of the disk share, and so for what others wrote meanwhile. Therefore zeros are written
-ahead, a quarter of a megabyte at a time, and LevelDB's records overwrite them. Only one sync in
-hundreds still waits for the journal. (etcd and others keep logs of a fixed length for the same
-reason.)
+If every write extends the file, every fsync waits for a commit of the file system's journal, which
+all files share, and so for unrelated writes. This module writes zeros ahead, 256 KiB at a time, and
+LevelDB's records overwrite them. Only one fsync in hundreds then waits for the journal. etcd and
+others use fixed-length WAL files for the same reason.
 
-Why that is safe:
+This is safe for the following reasons:
 
-- LevelDB writes a log from its beginning, at a position that it keeps itself, and never looks at
-  the file's length (`env_posix.cc`: it opens the log without O_APPEND unless `reuse_logs` is set,
-  which plyvel cannot do). We check that before we write any zero: a record that was appended behind
-  the zeros would be lost.
-- Zeros are written only behind the end of the file, which LevelDB's position never passes, and only
-  by the thread that also writes the records, between two of them. So no record is ever touched.
-- LevelDB, when it reads such a log, takes zeros for room that was never used, and goes on with the
-  next block (`log_reader.cc`, "preallocates file regions").
-- A record that was being written when the power failed is no longer the end of the file. If parts
-  of it are missing, LevelDB takes the log for damaged. `leveldb_files.py` tells the two apart.
+- LevelDB writes a WAL file from the beginning at its own offset, and never checks the file's
+  length. (`env_posix.cc` opens it without O_APPEND unless `reuse_logs` is set, which plyvel cannot
+  do.) The flag is checked before any zeros are written, because a record appended after them would
+  be lost.
+- Zeros are written only past the end of the file, which LevelDB's offset never exceeds, and only by
+  the thread that writes the records, between two records. They never overwrite a record.
+- When LevelDB reads a WAL file, it treats zeros as unused space and skips to the next block
+  (`log_reader.cc`, "preallocates file regions").
+- A record torn by a power failure is no longer at the end of the file, so LevelDB reports
+  corruption. `leveldb_files.py` distinguishes that case from real corruption.
 """
 
 import contextlib
@@ -31,32 +30,32 @@ from typing import Final
 log = logging.getLogger("raft.disk.log_room")
 
 PREALLOCATE_BYTES: Final = 256 * 1024
-"""How many zeros are written ahead at a time."""
+"""The number of zero bytes written at a time."""
 RECORD_BYTES: Final = 64
-"""An upper estimate of what a batch takes besides its rows, and a row besides its key and value. If
-it was too low, LevelDB reaches the end of the zeros early, and lengthens the log itself until more
-are written."""
+"""An upper estimate of the WAL overhead per batch and per row. If it is too low, LevelDB reaches
+the end of the zeros early and extends the file itself until more are written.
+"""
 _DESCRIPTORS: Final = Path("/proc/self/fd")
 
 
 def newest_log(path: Path) -> Path | None:
-    """LevelDB's newest write-ahead log in a directory; None if there is none."""
+    """Return the newest WAL file in a LevelDB directory, or None."""
     return max(path.glob("*.log"), key=lambda file: int(file.stem), default=None)
 
 
 class WalPreallocator:
-    """The room ahead in the log of one database whose writes are all synced."""
+    """Preallocates the WAL of a database whose writes are all synced."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._left = 0  # about how many bytes of zeros are still ahead
-        self._works: bool | None = None  # whether zeros may be written ahead; None: not checked
+        self._left = 0  # approximate preallocated bytes remaining
+        self._works: bool | None = None  # whether preallocation is safe; None until checked
 
     def take(self, size: int) -> None:
-        """Make room if a batch needs more than is left. Called before each write.
+        """Preallocate more space if the next batch needs it. Call this before each write.
 
         Args:
-            size: About how many bytes the batch takes in the log.
+            size: The batch's approximate size in the WAL, in bytes.
         """
         self._left -= size
         if self._left < 0 and self._works is not False:
@@ -64,7 +63,9 @@ class WalPreallocator:
             self._make()
 
     def give_back(self) -> None:
-        """Cut the zeros off behind the last record. Called before the database is closed."""
+        """Truncate the unused space after the last record. Call this before closing the
+        database.
+        """
         newest = newest_log(self._path) if self._works else None
         own = _descriptor_of(newest) if newest is not None else None
         if newest is not None and own is not None:
@@ -92,10 +93,10 @@ class WalPreallocator:
 
 
 def _descriptor_of(file: Path) -> int | None:
-    """The descriptor by which this process, LevelDB in it, has a file open; None: it has not."""
+    """Return a descriptor with which this process has `file` open, or None."""
     if _DESCRIPTORS.is_dir():
         for descriptor in _DESCRIPTORS.iterdir():
-            with contextlib.suppress(OSError):  # closed meanwhile
+            with contextlib.suppress(OSError):  # closed in the meantime
                 if descriptor.readlink() == file.resolve():
                     return int(descriptor.name)
     return None

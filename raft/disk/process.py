@@ -1,11 +1,11 @@
-"""What the disk needs of the process: how a failure is told, and locks on directories.
+"""Process-level support for storage: fatal errors, directory locks and thread priority.
 
-A disk that fails ends the process, which must not write any more. One that may open no more files
-is no such disk: the data is whole then (`open_files_hint`).
+A disk failure terminates the process, which must not write anything more. Reaching the open-file
+limit is reported differently, because the data is intact (`open_files_hint`).
 
-*Locks* end with the process that took them. An flock belongs to the open file, and a forked child
-has the same file open. A child that outlives its parent would keep the next process from the
-directory. So each child closes these files at once.
+A directory lock must not outlive the process that took it. An flock belongs to the open file, which
+a forked child shares, so a child that outlived its parent would lock out the next process. Every
+forked child therefore closes the lock files immediately.
 """
 
 import contextlib
@@ -24,22 +24,22 @@ from raft.errors import OutOfFiles, StorageFailed
 
 EXIT_STATUS: Final = StorageFailed.exit_status
 EXIT_MESSAGE_SECONDS: Final = 1.0
-"""How long the end of the process may wait until its reason is written."""
+"""Maximum time to wait for the error message to be written before exiting."""
 
 OnFailure = Callable[[BaseException], None]
 
 
 def abort_process(error: BaseException) -> NoReturn:
-    """Print the reason in one line, and end the process at once: it must not write any more."""
+    """Print the error on one line and exit immediately, so that nothing more is written."""
     text = str(error) if isinstance(error, StorageFailed) else f"{type(error).__name__}: {error}"
     line = f"storage failed, exiting: {text}\n".encode(errors="backslashreplace")
 
     def tell() -> None:
-        with contextlib.suppress(OSError):  # a closed standard error must not keep us alive
+        with contextlib.suppress(OSError):  # a closed stderr must not prevent the exit
             os.write(2, line)
 
-    # Nor must one that nobody reads, or that is a file on the disk that hangs.
-    with contextlib.suppress(RuntimeError):  # no thread can be started any more
+    # Write from a thread, because stderr may be a full pipe or a file on the hung disk.
+    with contextlib.suppress(RuntimeError):  # raised if no thread can be started
         telling = Thread(target=tell, daemon=True)
         telling.start()
         telling.join(EXIT_MESSAGE_SECONDS)
@@ -47,7 +47,7 @@ def abort_process(error: BaseException) -> NoReturn:
 
 
 def error_text(error: BaseException) -> str:
-    """What LevelDB or the system said. plyvel hands LevelDB's reasons on as bytes."""
+    """Return the message of a LevelDB or OS error. plyvel reports LevelDB's as bytes."""
     if error.args and isinstance(error.args[0], bytes):
         return error.args[0].decode(errors="replace")
     if isinstance(error, OSError) and error.strerror:
@@ -56,7 +56,7 @@ def error_text(error: BaseException) -> str:
 
 
 def failure(path: Path, error: BaseException) -> StorageFailed:
-    """The error to raise: which file or database, what LevelDB or the system said, what to do."""
+    """Build a `StorageFailed` that gives the path, the underlying error and the remedy."""
     text = f"{path}: {type(error).__name__}: {error_text(error)}"
     if reason := open_files_hint(error):
         return OutOfFiles(f"{text}. {reason}")
@@ -71,9 +71,9 @@ _OF_THE_SYSTEM: Final = os.strerror(errno.ENFILE)
 
 
 def open_files_hint(error: BaseException) -> str:
-    """What to do if no file could be opened; "" if that is not why `error` was raised.
+    """Return advice if `error` was caused by an open-file limit, and "" otherwise.
 
-    LevelDB gives no number, only the system's words.
+    LevelDB reports only the OS message, without an errno.
     """
     said = error.args[0] if error.args and isinstance(error.args[0], bytes) else str(error)
     text = said.decode(errors="replace") if isinstance(said, bytes) else said
@@ -97,21 +97,23 @@ _LOCKS: Final = Path("/proc/locks")
 
 
 def register_lock(handle: int) -> None:
-    """Note that this descriptor has a lock, so that forked children close it."""
+    """Register a locked descriptor, so that forked children close it."""
     _held.add(handle)
 
 
 def release_lock(handle: int) -> None:
-    """Unlock and close a descriptor. In a forked child it is closed already: nothing is done."""
+    """Unlock and close a descriptor. This is a no-op in a forked child, which has closed it."""
     if handle in _held:
         _held.remove(handle)
-        fcntl.flock(handle, fcntl.LOCK_UN)  # closing is not enough: a new child may have it open
+        fcntl.flock(handle, fcntl.LOCK_UN)  # closing is not enough; a new child may share the file
         os.close(handle)
 
 
 def holder(handle: int) -> str:
-    """Who has locked an open file, for messages: `process 4711`. Of a process in another container
-    the system does not say it: then it is `another process`."""
+    """Describe the holder of a file's lock for an error message, such as `process 4711`.
+
+    Return `another process` if the OS does not reveal it, as for a process in another container.
+    """
     file = os.fstat(handle)
     locked = f"{os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:{file.st_ino}"
     try:
@@ -134,20 +136,22 @@ os.register_at_fork(after_in_child=_close_all)
 
 
 BACKGROUND_NICE: Final = 10
-"""The niceness of the thread that writes and merges tables. LevelDB has one for the whole process,
-and it takes a core for as long as it has work. Without this, the threads that answer clients on a
-busy machine waited for a time slice at every step. It still gets a tenth of a core at least, which
-is enough for all that a node can write."""
+"""The niceness of LevelDB's background thread, which writes and compacts tables.
+
+There is one such thread per process, and it uses a full core while it has work. At normal priority,
+it made the threads that serve clients wait for a time slice at every step on a busy machine. It
+still gets at least a tenth of a core, which is enough for a node's maximum write rate.
+"""
 
 _TASKS: Final = Path("/proc/self/task")
 
 
 def lower_thread_priority() -> None:
-    """Lower the priority of LevelDB's thread. Only on Linux, where each thread has its own.
+    """Lower the priority of LevelDB's background thread. Only Linux has per-thread priorities.
 
-    LevelDB's was not started by Python, and has the name of the thread that started it: gRPC gives
-    names to its own. That one was a thread of Python, whose names the system knows from Python 3.14
-    on; before, they all have the process's.
+    The thread is identified as one that Python did not start but that has the name of a Python
+    thread, which it inherits from its creator. gRPC names its own threads. Before Python 3.14, all
+    Python threads have the process's name.
     """
     if not _TASKS.is_dir():
         return
@@ -156,12 +160,15 @@ def lower_thread_priority() -> None:
     names = {_name(task) for task in python | {str(os.getpid())}}
     for task in _TASKS.iterdir():
         if task.name not in python and _name(task.name) in names:
-            with contextlib.suppress(OSError):  # the thread has ended, or we may not do this
+            with contextlib.suppress(OSError):  # the thread has exited, or permission was denied
                 os.setpriority(os.PRIO_PROCESS, int(task.name), nice)
 
 
 def _name(task: str) -> bytes | None:
-    """No text: it is cut after 15 bytes. None: the thread has ended."""
+    """Return a thread's name, or None if it has exited.
+
+    The name is not decoded, because the kernel truncates it to 15 bytes.
+    """
     try:
         return (_TASKS / task / "comm").read_bytes()
     except OSError:
@@ -169,7 +176,7 @@ def _name(task: str) -> bytes | None:
 
 
 def sync_directory(path: Path) -> None:
-    """Make what was created, renamed or deleted in a directory durable."""
+    """Fsync a directory, which makes file creations, renames and deletions in it durable."""
     directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(directory)

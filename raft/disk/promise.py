@@ -1,21 +1,20 @@
-"""The promise: a second witness of what this node must not forget.
+"""The promise file: an independent record that detects lost writes in the log database.
 
-LevelDB opens a database whose log was cut or deleted without any complaint, even with paranoid
-checks (measured). So each node keeps one record outside of it, the promise, in two slots that are
-overwritten in turn. It says who the node is, each replica's term and vote, and the *write number*
-of the log database. That is a counter in every synced batch, which never falls. (An index would not
-do, since truncating a log rightly lowers it.) If the log database is behind the promise, it has
-lost something that this node told others, and the node refuses to start.
+LevelDB opens a database with a truncated or deleted WAL without an error, even with paranoid
+checks. Each node therefore keeps a record outside LevelDB, the *promise*, in two slots that are
+overwritten alternately. It contains the node's identity, each replica's term and vote, and the log
+database's *write number*, a counter that increases with every synced batch. A log index would not
+work, because truncation legitimately lowers it. If the log database is behind the promise, it has
+lost state that the node may have acknowledged to others, and the node refuses to start.
 
-These rules keep a healthy node from ever being refused:
+Three rules ensure that a healthy node always passes this check:
 
-1. A promise names only what an fsync of the log that has returned covers. It is written after that
-   fsync, never at the same time. So the log is at least as far as the promise, at whatever
-   instruction the power fails.
-2. A promise never overwrites the newest valid one: it goes to the other slot. If a power cut tears
-   the slot being written, the other one still counts.
-3. A message that shows a new term or vote waits for the promise that names them. Messages about
-   entries do not wait: the promise that covers the entries is written within `FOLLOWS_SECONDS`, or
+1. A promise covers only writes whose fsync has returned. It is written after that fsync, never
+   concurrently. The log is therefore never behind the promise, whenever the power fails.
+2. A new promise goes to the slot that does not hold the newest valid one. If a power failure tears
+   that write, the other slot remains valid.
+3. A message that carries a new term or vote waits for the promise that records them. Messages about
+   entries do not wait. The promise that covers the entries is written within `FOLLOWS_SECONDS`, or
    when the store is closed.
 """
 
@@ -34,15 +33,15 @@ from raft.types import GroupId, HardState, NodeId, ReplicaId, Term
 
 FORMAT: Final = 1
 FOLLOWS_SECONDS: Final = 0.1
-"""How long the promise may lag behind synced entries."""
+"""Maximum time by which the promise may lag behind synced entries."""
 
-_HEAD: Final = Struct(">4sII")  # magic, length of the body, its checksum; the same in all formats
+_HEAD: Final = Struct(">4sII")  # magic, body length, body checksum; the same in all formats
 _MAGIC: Final = b"vow\n"
-_REPLICA_PROMISE: Final = Struct(">4Q")  # gid, replica id, term, vote
+_REPLICA_PROMISE: Final = Struct(">4Q")  # gid, replica ID, term, vote
 
 
 class ReplicaPromise(NamedTuple):
-    """What one replica of this node told its group."""
+    """One replica's term and vote, as recorded in the promise."""
 
     gid: GroupId
     replica: ReplicaId
@@ -50,9 +49,9 @@ class ReplicaPromise(NamedTuple):
 
 
 class Promise(NamedTuple):
-    """The record: what the log database must at least hold."""
+    """The minimum state that the log database must contain."""
 
-    sequence: int  # numbers the promises of this node, from 1
+    sequence: int  # counts this node's promises, from 1
     identity: NodeIdentity
     write_number: int
     vows: tuple[ReplicaPromise, ...]
@@ -61,7 +60,7 @@ class Promise(NamedTuple):
 def encode_promise(
     sequence: int, identity: NodeIdentity, write_number: int, vows: Iterable[bytes]
 ) -> bytes:
-    """A promise as bytes for a slot. `vows` are encoded already: once, when each changed."""
+    """Encode a promise for a slot. Each of `vows` was encoded when it last changed."""
     fields = (sequence, *identity, write_number, b"".join(vows))
     body = bytes([FORMAT]) + msgpack.packb(fields)
     return _HEAD.pack(_MAGIC, len(body), crc32(body)) + body
@@ -72,12 +71,12 @@ def encode_vow(gid: GroupId, replica: ReplicaId, state: HardState) -> bytes:
 
 
 def decode_promise(raw: bytes) -> Promise | None:
-    """The promise in a slot, None if the slot is empty, torn or damaged.
+    """Decode a slot, or return None if it is empty, torn or corrupt.
 
-    Bytes behind the record are ignored: they are the end of an older, longer one.
+    Trailing bytes are left over from an older, longer record and are ignored.
 
     Raises:
-        DataUnusable: the slot is whole, and of a newer format.
+        DataUnusable: The slot is intact but has a newer format.
     """
     if len(raw) < _HEAD.size:
         return None
@@ -113,12 +112,12 @@ def decode_promise(raw: bytes) -> Promise | None:
 
 
 class PromiseSlots(NamedTuple):
-    """What the two slots hold."""
+    """The contents of the two slots."""
 
-    promise: Promise | None  # the newer valid one; None: neither slot holds any
-    slot: int  # where it lies; the next promise goes to the other slot
-    whole: int  # how many of the two slots hold a valid promise
-    damaged: int  # how many hold something else
+    promise: Promise | None  # the newest valid promise, if any
+    slot: int  # the slot that holds it; the next promise goes to the other one
+    whole: int  # the number of slots with a valid promise
+    damaged: int  # the number of non-empty slots without one
 
     @property
     def written(self) -> bool:
@@ -147,14 +146,14 @@ def no_promise() -> DataUnusable:
 
 
 class PromiseWriter:
-    """Writes promises as the log moves on, one at a time.
+    """Writes promises, one at a time, as the log advances.
 
-    A promise's number is its `ticket`. A replica's messages wait for the ticket of the promise that
-    first names the replica's term and vote.
+    A promise's sequence number is its *ticket*. A replica's messages wait for the ticket of the
+    first promise that records its current term and vote.
 
     Args:
-        slots: The two slots, written in turn.
-        found: What they hold; the next promise goes to the slot that `found.slot` does not name.
+        slots: The two slots, which are written alternately.
+        found: Their current contents. The next promise goes to the slot other than `found.slot`.
         write_number: The highest write number that is durable in the log.
     """
 
@@ -167,38 +166,38 @@ class PromiseWriter:
     ) -> None:
         self._slots, self._identity = slots, identity
         self._slot = found.slot
-        # The numbers of the last promise that was begun, and of the last that is on the disk.
+        # The tickets of the last promise started and of the last durable one.
         self._sequence = found.promise.sequence if found.promise is not None else 0
         self._written = self._sequence
-        self._named = 0  # the write number in the last promise begun
-        self._covered = 0  # the write number in the last promise that is on the disk
+        self._named = 0  # the write number in the last promise started
+        self._covered = 0  # the write number in the last durable promise
         self._durable = write_number
         self._vows: dict[GroupId, bytes] = {}
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
         self._writing: asyncio.Future[None] | None = None
-        self._soon: asyncio.Handle | None = None  # begins a promise in this turn of the loop
-        self._later: asyncio.TimerHandle | None = None  # begins one within `FOLLOWS_SECONDS`
+        self._soon: asyncio.Handle | None = None  # starts a promise without delay
+        self._later: asyncio.TimerHandle | None = None  # starts one within `FOLLOWS_SECONDS`
         self._again = False  # whether another must follow the one being written
 
     @property
     def written(self) -> int:
-        """The ticket of the last promise that is on disk."""
+        """The ticket of the last durable promise."""
         return self._written
 
     def synced(self, write_number: int) -> None:
-        """The log is durable up to `write_number`: begin a promise that says so, soon."""
+        """Record that the log is durable up to `write_number`, and schedule a promise for it."""
         self._durable = write_number
         if self._later is None and self._soon is None and not self._again:
             loop = asyncio.get_running_loop()
             self._later = loop.call_later(FOLLOWS_SECONDS, self._begin)
 
     def record_vote(self, gid: GroupId, replica: ReplicaId, state: HardState) -> int:
-        """Name a durable term and vote in the next promise; return its ticket."""
+        """Include a durable term and vote in the next promise, and return its ticket."""
         self._vows[gid] = encode_vow(gid, replica, state)
         return self._next()
 
     def forget(self, gid: GroupId) -> int:
-        """Leave a replica out from now on, as its removal is durable in the log.
+        """Omit a replica from future promises, once its removal is durable in the log.
 
         Returns:
             The ticket of the first promise without it.
@@ -207,25 +206,25 @@ class PromiseWriter:
         return self._next()
 
     def restore(self, vows: Iterable[ReplicaPromise]) -> None:
-        """Take over the terms and votes that the log holds at the start, for every promise."""
+        """Initialize the terms and votes from the log database at startup."""
         for vow in vows:
             self._vows[vow.gid] = encode_vow(*vow)
 
     def when(self, ticket: int, done: "asyncio.Future[None]") -> None:
-        """Resolve `done` once the promise `ticket` is on disk. Calls are served in their order."""
+        """Resolve `done` once promise `ticket` is durable. Waiters are resolved in call order."""
         if ticket <= self._written:
             _resolve(done)
         else:
             self._waiting.append((ticket, done))
 
     async def write_now(self) -> None:
-        """Return once a promise with everything said so far is on disk."""
+        """Write a promise with everything recorded so far, and wait until it is durable."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.when(self._next(), done)
         await done
 
     async def close(self) -> None:
-        """Write a last promise if the newest one lacks anything, then none any more."""
+        """Write a final promise if the latest one is out of date, then stop."""
         under_way = self._writing is not None or self._soon is not None
         if under_way or self._covered < self._durable:
             await self.write_now()
@@ -238,16 +237,16 @@ class PromiseWriter:
                 timer.cancel()
 
     def _next(self) -> int:
-        """See to it that another promise is begun soon, and return its ticket."""
+        """Schedule another promise and return its ticket."""
         if self._writing is not None:
             self._again = True
         elif self._soon is None:
-            # After the other callbacks of this turn: replicas that voted together wait together.
+            # Run after the pending callbacks, so that replicas that vote together share one write.
             self._soon = asyncio.get_running_loop().call_soon(self._begin)
         return self._sequence + 1
 
     def _begin(self) -> None:
-        if self._writing is not None:  # called by the timer, while another promise is written
+        if self._writing is not None:  # the timer fired during another write
             self._later, self._again = None, True
             return
         self.abandon()
@@ -278,5 +277,5 @@ class PromiseWriter:
 
 
 def _resolve(done: "asyncio.Future[None]") -> None:
-    if not done.done():  # its waiter may have given up
+    if not done.done():  # the waiter may have been cancelled
         done.set_result(None)

@@ -1,4 +1,4 @@
-"""The first rows of many ranges, read at once."""
+"""Batched reads of the first rows of many key ranges."""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple, Protocol, cast
@@ -6,7 +6,7 @@ from typing import NamedTuple, Protocol, cast
 from raft.ports import Reader
 
 Range = tuple[bytes, bytes]
-"""`lo <= key < hi`."""
+"""The bounds of the half-open range `lo <= key < hi`."""
 
 
 class Head(NamedTuple):
@@ -14,33 +14,33 @@ class Head(NamedTuple):
 
     rows: list[tuple[bytes, bytes]]
     ended: bool
-    """Whether the range certainly has no more rows."""
+    """Whether the range is known to have no more rows."""
     size: int
-    """The bytes of the values in `rows`."""
+    """The total size of the values in `rows`, in bytes."""
 
 
 class HeadReader(Protocol):
-    """A map that can read the first rows of many ranges faster than by one `range` for each."""
+    """A map that reads the first rows of many ranges faster than separate `range` calls would."""
 
     def heads(
         self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
     ) -> list[Head]:
-        """See the function `heads` of this module."""
+        """See the module-level function `heads`."""
         ...
 
 
 def heads(
     reader: Reader, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
 ) -> list[Head]:
-    """The first rows of each range, all as they stand now.
+    """Return the first rows of each range, all read from the same state.
 
     Args:
-        rows_max: How many rows to read of each range at most.
-        bytes_max: How many bytes of values to read in all; the last value may go beyond it. The
-            ranges after that one are not looked at, and the list that is returned lacks them.
-        skip: How many bytes to leave out at the beginning of each key.
+        rows_max: The maximum number of rows per range.
+        bytes_max: The limit on the total size of the values. The last value may exceed it. Later
+            ranges are then not read and are omitted from the result.
+        skip: The number of leading bytes to strip from each key.
     """
-    if hasattr(reader, "heads"):  # `isinstance` with a protocol takes as long as the reading
+    if hasattr(reader, "heads"):  # `isinstance` on a protocol would take as long as the read
         return cast(HeadReader, reader).heads(ranges, rows_max, bytes_max, skip)
     found = []
     for lo, hi in ranges:
@@ -55,7 +55,7 @@ def heads(
 def first_rows(
     rows: Iterator[tuple[bytes, bytes]], rows_max: int, bytes_max: int, skip: int
 ) -> Head:
-    """The first rows of one range: at least one, if the range has any, whatever its size."""
+    """Return the first rows of one range. The first row is included regardless of its size."""
     taken: list[tuple[bytes, bytes]] = []
     size = 0
     for key, value in rows:

@@ -1,19 +1,19 @@
-"""Splits a range of keys into pieces of a bounded size, so that compacting one is quick (pure)."""
+"""Splits a key range into size-limited pieces that can each be compacted quickly."""
 
 from collections.abc import Callable, Iterator
 from typing import Final
 
 KEY_BYTES: Final = 48
-"""Only this many bytes of a key are looked at: no piece begins between two keys that share them."""
+"""Number of leading key bytes considered. Keys that share them are never split apart."""
 
 
 def split_range(
     lo: bytes, hi: bytes, size: Callable[[bytes, bytes], int], bytes_max: int
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Halve `[lo, hi)` until no piece holds more than `bytes_max`; give those that hold anything.
+    """Bisect `[lo, hi)` until no piece exceeds `bytes_max`, and yield the non-empty pieces.
 
     Args:
-        size: Tells about how many bytes the rows of a range take.
+        size: Returns the approximate size of a range in bytes.
     """
     waiting = [(_number(lo), _number(hi))]
     while waiting:

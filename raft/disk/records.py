@@ -1,29 +1,29 @@
-"""What is written where: the keys and record formats of the log database, and its hash chain.
+"""The on-disk format of the log database: keys, records and the hash chain.
 
-    key                      record                                   there is one for each
-    i                        who this node is                         node
-    b                        how often its directory was opened       node
-    n                        the write number                         node
-    t <gid>                  tombstone: the highest id that was used  group of a former replica
-    g <gid>                  grave: where the dropped log ended       dropped log, until it is swept
-    r <gid>                  uuid, replica id, incarnation            replica
+    key                      record                                   one per
+    i                        node identity                            node
+    b                        boot number (times opened)               node
+    n                        write number                             node
+    t <gid>                  tombstone: highest replica ID used       group with a former replica
+    g <gid>                  dropped range: end of a dropped log      dropped log, until swept
+    r <gid>                  UUID, replica ID, incarnation            replica
     h <gid>                  term and vote                            replica
-    s <gid>                  where its log starts, the members there  replica
-    l <gid>                  where its log ends                       replica
-    e <gid> <index>          an entry                                 entry
+    s <gid>                  start of the log, with its membership    replica
+    l <gid>                  end of the log                           replica
+    e <gid> <index>          log entry                                entry
 
-Numbers in keys are big-endian, so that key order is index order. Every record but an entry is the
-crc32 of its key and body, then the body, which begins with a format byte. (The fields after that
-byte are a msgpack array or, in records that are written often, of fixed length.) So a record that
-is damaged, or lies under another's key, is found out when it is read.
+Numbers in keys are big-endian, so key order equals index order. Every record except an entry is
+*sealed*: it consists of the CRC-32 of its key and body, followed by the body. The body is a format
+byte and then either a msgpack array or, in frequently written records, fixed-length fields. Reading
+a record thus detects both corruption and a record stored under the wrong key.
 
-An entry has a *chain value* instead of a checksum. It covers the entry's index, term, kind and
-bytes (or their checksum, where they are many), and the chain value before it. The start record
-holds the first value and the end record the last. So no entry can be altered, lost, exchanged or
-left over from another log without breaking the chain (invariants R3 and R18).
+An entry has a *chain value* instead of a checksum. It is a hash of the previous chain value and the
+entry's index, term, kind and data (or the data's checksum, for a large entry). The start record
+holds the first value and the end record the last. An entry that is modified, lost, reordered or
+left over from another log therefore breaks the chain (invariants R3 and R18).
 
-Everything read is checked by type and range; what does not fit raises `DataUnusable`, which says
-which record, what is wrong with it, and what to do.
+Decoding checks every type and range. Invalid data raises `DataUnusable`, whose message names the
+record, the problem and the remedy.
 """
 
 from collections.abc import Sequence
@@ -54,27 +54,32 @@ from raft.types import (
 )
 
 FORMAT: Final = 1
-"""The format of records that this version writes, and the only one that it reads; but see
-`LARGE_ENTRY`."""
+"""The record format that this version writes. It reads no other, except `LARGE_ENTRY`."""
 LARGE_ENTRY: Final = 2
-"""The format of entries that have `LARGE_BYTES`: the chain covers their checksum instead of their
-bytes. To hash those took a fifth of the time in which a file is written. LevelDB's blocks, in which
-all other entries lie, have checksums of 32 bits, too."""
+"""The format of entries of at least `LARGE_BYTES`, for which the chain covers the data's checksum
+instead of the data. Hashing the data took a fifth of the time to write a file. The LevelDB blocks
+that store all other entries also use 32-bit checksums.
+"""
 CHAIN_BYTES: Final = 16
 CLUSTER_BYTES: Final = 16
 UUID_BYTES: Final = 16
 NUMBER_MAX: Final = 2**63 - 1
 KINDS: Final = tuple(EntryKind)
 SIGN: Final = 2
-"""The format of the identity in a directory whose logs an older program could not read. It reads
-this record first, and says what to do."""
+"""The format marker (*sign*) of a directory whose logs an older version cannot read. It is stored
+as the format of the identity record, which an older version reads first, so that it fails with a
+helpful error.
+"""
 SIGN_LARGE: Final = 3
-"""The same, where large values lie in files of their own (`large_values.py`)."""
+"""The format marker of a directory that stores large values in files (`large_values.py`)."""
 SIGN_ACCESS: Final = 4
-"""The same, where the cluster has users: an older program would let everybody in."""
+"""The format marker of a cluster with users, for which an older version would skip
+authentication.
+"""
 FLAG_LEVEL_5: Final = 0x10
-"""Added to the sign once a group here is at feature level 5, which 0.3.0 cannot read. It is a flag
-and not a higher sign, because a higher sign would also say that the cluster has users."""
+"""Added to the marker once a group here is at feature level 5, which 0.3.0 cannot read. It is a
+flag because a higher marker would also imply that the cluster has users.
+"""
 
 IDENTITY_KEY: Final = b"i"
 BOOT_KEY: Final = b"b"
@@ -82,7 +87,7 @@ WRITE_NUMBER_KEY: Final = b"n"
 REPLICA, TOMBSTONE, HARD_STATE, START, TAIL, ENTRY = b"r", b"t", b"h", b"s", b"l", b"e"
 DROPPED_RANGE: Final = b"g"
 APPLICATION: Final = b"k"
-"""Left to whoever uses the log, for what else has to be synced; nothing here reads such rows."""
+"""The key prefix for application data that must be synced. This package never reads it."""
 
 START_AGAIN: Final = (
     "This node can no longer vote safely: remove its replicas from their groups, then add it "
@@ -96,21 +101,21 @@ _ENTRY_HEAD: Final = Struct(f">BBQ{CHAIN_BYTES}s")  # format, kind, term, chain 
 _ENTRY_HEAD_BYTES: Final = _ENTRY_HEAD.size
 _TAIL: Final = Struct(f">BBQ{CHAIN_BYTES}sQ")  # format, 0, term, chain value, index
 _LINK: Final = Struct(f">{CHAIN_BYTES}sQQB")  # previous chain value, index, term, kind
-_LARGE_LINK: Final = Struct(f">{CHAIN_BYTES}sQQBBQI")  # and format, length, crc32
+_LARGE_LINK: Final = Struct(f">{CHAIN_BYTES}sQQBBQI")  # the same, plus format, length, CRC-32
 _START_LINK: Final = Struct(f">{UUID_BYTES}sQQ")
 _HARD_STATE: Final = Struct(">BQQ")
 _FORMAT_BYTE: Final = bytes([FORMAT])
 
 
 class NodeIdentity(NamedTuple):
-    """Whose directory this is."""
+    """The cluster and node that own a data directory."""
 
-    cluster: bytes  # 16 random bytes, drawn at the cluster's birth
+    cluster: bytes  # 16 random bytes, generated when the cluster is bootstrapped
     node: NodeId
 
 
 class ReplicaRecord(NamedTuple):
-    """A replica that lives on this node. The incarnation is random, made with the replica."""
+    """The identity of a replica on this node. `incarnation` is chosen randomly at creation."""
 
     gid: GroupId
     uuid: GroupUuid
@@ -119,14 +124,14 @@ class ReplicaRecord(NamedTuple):
 
 
 class Start(NamedTuple):
-    """Where a log begins: the last entry before it, the members there, and the chain so far."""
+    """The start of a log: the preceding entry, its membership and its chain value."""
 
     meta: SnapshotMeta
     chain: bytes
 
 
 class Tail(NamedTuple):
-    """Where a log ends."""
+    """The end of a log: its last entry and chain value."""
 
     last: EntryId
     chain: bytes
@@ -135,13 +140,13 @@ class Tail(NamedTuple):
 # Keys
 
 
-@lru_cache(maxsize=4096)  # each save of a group writes under the same few keys
+@lru_cache(maxsize=4096)  # every save of a group uses the same few keys
 def group_key(kind: bytes, gid: GroupId) -> bytes:
     return kind + _U64.pack(gid)
 
 
 def group_of(key: bytes) -> GroupId:
-    """The group in a key that `group_key` made."""
+    """Return the group ID in a key built by `group_key`."""
     return GroupId(_U64.unpack_from(key, 1)[0])
 
 
@@ -150,7 +155,7 @@ def entry_key(gid: GroupId, index: int) -> bytes:
 
 
 def index_of(key: bytes) -> Index:
-    """The index in an entry's key."""
+    """Return the index in an entry's key."""
     return Index(_U64.unpack_from(key, 9)[0])
 
 
@@ -158,18 +163,18 @@ def index_of(key: bytes) -> Index:
 
 
 def seal(key: bytes, body: bytes) -> bytes:
-    """Put a checksum of key and body before the body (which begins with its format byte)."""
+    """Prepend a checksum of `key` and `body` to `body`, which starts with its format byte."""
     return crc32(body, crc32(key)).to_bytes(4, "big") + body
 
 
 def unseal(what: str, key: bytes, raw: bytes | None, newest: int = FORMAT) -> bytes:
-    """The body of a sealed record, once its checksum and format are found to be right.
+    """Verify a sealed record's checksum and format, and return its body.
 
     Args:
-        newest: The newest format that this record may have.
+        newest: The newest format allowed for this record.
 
     Raises:
-        DataUnusable: it is missing, damaged, another key's, or of a newer format.
+        DataUnusable: The record is missing, corrupt, stored under the wrong key, or too new.
     """
     if raw is None:
         raise damaged(what, "the record is missing")
@@ -195,7 +200,7 @@ def seal_fields(key: bytes, fields: Sequence[object], version: int = FORMAT) -> 
 def unseal_fields(
     what: str, key: bytes, raw: bytes | None, types: Sequence[type], newest: int = FORMAT
 ) -> list[Any]:
-    """The fields of a sealed msgpack record, each of the type given, numbers in [0, 2**63)."""
+    """Return the fields of a sealed msgpack record, checking types and the range [0, 2**63)."""
     body = unseal(what, key, raw, newest)
     try:
         fields = msgpack.unpackb(body[1:], use_list=True)
@@ -208,13 +213,15 @@ def unseal_fields(
     return fields
 
 
-# The node's records
+# Node records
 
 
 def encode_identity(identity: NodeIdentity, version: int = FORMAT) -> bytes:
-    """Args:
-    version: One of the signs for a directory that older programs are to leave alone. Nothing else
-        differs.
+    """Encode the identity record.
+
+    Args:
+        version: The format marker (see `SIGN`) that keeps older versions from opening the
+            directory. The rest of the record is the same for all markers.
     """
     assert len(identity.cluster) == CLUSTER_BYTES and identity.node, (
         f"invalid node identity: {identity}"
@@ -232,12 +239,12 @@ def decode_identity(raw: bytes | None) -> NodeIdentity:
 
 
 def sign_of(raw: bytes) -> int:
-    """The format of a stored identity, which was decoded before."""
+    """Return the format marker of an identity record that was already validated."""
     return raw[4] & ~FLAG_LEVEL_5
 
 
 def flags_of(raw: bytes) -> int:
-    """Return the flags that were added to the sign of a stored identity."""
+    """Return the flags in the format marker of an identity record."""
     return raw[4] & FLAG_LEVEL_5
 
 
@@ -255,7 +262,7 @@ def decode_number(what: str, key: bytes, raw: bytes | None) -> int:
     return number
 
 
-# A replica's records
+# Replica records
 
 
 def encode_replica(record: ReplicaRecord) -> bytes:
@@ -320,7 +327,7 @@ def decode_tail(gid: GroupId, raw: bytes | None) -> Tail:
     return Tail(EntryId(index, term), chain)
 
 
-@lru_cache(maxsize=64)  # the same few memberships are read again and again
+@lru_cache(maxsize=64)  # the same few memberships are read repeatedly
 def stored_membership(what: str, encoded: bytes) -> Membership:
     try:
         return decode_membership(encoded)
@@ -328,19 +335,19 @@ def stored_membership(what: str, encoded: bytes) -> Membership:
         raise damaged(what, f"cannot decode the membership ({error})") from error
 
 
-# Entries and their chain
+# Entries and the hash chain
 
 
 def first_link(uuid: GroupUuid, start: EntryId) -> bytes:
-    """The chain value of a log that begins after `start`, in the group `uuid`."""
+    """Return the initial chain value for a log of group `uuid` that starts after `start`."""
     return blake2b(_START_LINK.pack(uuid, *start), digest_size=CHAIN_BYTES).digest()
 
 
 def link(previous: bytes, entry: Entry, form: int | None = None) -> bytes:
-    """The chain value of an entry that follows one with the value `previous`.
+    """Return the chain value of an entry whose predecessor has the value `previous`.
 
     Args:
-        form: The format in which it is stored; None: as `encode_entry` writes it.
+        form: The entry's storage format, or None for the one that `encode_entry` would use.
     """
     index, term, kind, data = entry
     if form is None:
@@ -359,7 +366,7 @@ def encode_entry(entry: Entry, chain: bytes) -> bytes:
 
 
 def entry_link(gid: GroupId, index: int, raw: bytes | None) -> tuple[Term, bytes]:
-    """The term and chain value that a stored entry states; only `decode_entry` checks them."""
+    """Return a stored entry's term and chain value without verifying them."""
     if raw is None:
         raise damaged(f"log database, group {gid}, entry {index}", "the record is missing")
     if len(raw) < _ENTRY_HEAD_BYTES:
@@ -371,10 +378,10 @@ def entry_link(gid: GroupId, index: int, raw: bytes | None) -> tuple[Term, bytes
 def decode_entry(
     gid: GroupId, index: Index, raw: bytes | None, previous: bytes
 ) -> tuple[Entry, bytes]:
-    """A stored entry and its chain value, checked against the value before it.
+    """Decode an entry, verify it against `previous`, and return it with its chain value.
 
     Raises:
-        DataUnusable: it is missing, damaged, not the successor of `previous`, or of a newer format.
+        DataUnusable: The entry is missing, corrupt, too new, or does not follow `previous`.
     """
     term, chain = entry_link(gid, index, raw)
     assert raw is not None

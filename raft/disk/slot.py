@@ -1,4 +1,4 @@
-"""A small file of its own as the ports' `Slot`."""
+"""A `raft.ports.Slot` backed by a file."""
 
 import asyncio
 import os
@@ -18,10 +18,10 @@ from raft.errors import DataUnusable, StorageFailed
 
 
 class FileSlot:
-    """A small record in a file of its own, replaced in place; the ports' `Slot`.
+    """A small record in its own file, overwritten in place.
 
-    Behind a shorter record the end of an earlier, longer one stays, so a record must say how long
-    it is. The first write makes the file. The slots of a node share a worker.
+    The file is never truncated, so a record must include its own length. The first write creates
+    the file. The slots of a node share one worker.
     """
 
     def __init__(
@@ -34,10 +34,10 @@ class FileSlot:
         self._failed: BaseException | None = None
 
     def read(self) -> bytes:
-        """The bytes of the file, b"" if there is none.
+        """Return the file's contents, or b"" if it does not exist.
 
         Raises:
-            DataUnusable: it cannot be read.
+            DataUnusable: The file cannot be read.
         """
         try:
             return self.path.read_bytes()
@@ -50,7 +50,7 @@ class FileSlot:
             ) from error
 
     def write(self, record: bytes) -> "asyncio.Future[None]":
-        """Replace the record. The worker carries out one write after the other."""
+        """Replace the record. The worker performs writes in order."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._worker.submit(lambda: self._replace(record), lambda error: settle(future, error))
         return future

@@ -1,7 +1,7 @@
-"""Where the rows of state machines lie in the data database, and what says how far each has come.
+"""The key layout of the data database, and the progress record of each replica.
 
 key                            value
-a <gid>                        how far the replica has come (`Progress`)
+a <gid>                        the replica's progress record (`Progress`)
 d <gid> <install> <row key>    a row of its state machine
 """
 
@@ -15,23 +15,24 @@ from raft.types import ZERO, EntryId, GroupId, Index, Membership, Term
 PROGRESS, ROWS = b"a", b"d"
 
 PROGRESS_HEAD: Final = Struct(">B7Q")
-"""The format, and the numbers of a `Progress`; the membership follows."""
+"""The format byte and the numeric fields of a `Progress`. The membership follows them."""
 _ROWS_KEY: Final = Struct(">cQQ")
 
 
 class Progress(NamedTuple):
-    """How far a replica's state has come. One record, in every batch.
+    """A replica's applied index and related metadata, written with every batch.
 
-    Invariant: `install < install_next`, and no row lies under an install of `install_next` or
-    above. While `installed == applied`, nothing was applied since the last installed snapshot.
+    Invariant: `install < install_next`, and no row has an install number of `install_next` or
+    above. If `installed == applied`, nothing has been applied since the last snapshot was
+    installed.
     """
 
-    incarnation: int  # tells which replica's state this is
-    install: int  # the number that its rows lie under
-    install_next: int  # the first number never used
+    incarnation: int  # identifies the replica that owns this state
+    install: int  # the install number of the live rows
+    install_next: int  # the lowest unused install number
     applied: EntryId
-    installed: EntryId  # where the last installed snapshot ended; zero if there was none
-    membership: Membership  # at `applied`
+    installed: EntryId  # the last entry of the latest installed snapshot, or zero
+    membership: Membership  # as of `applied`
 
 
 BLANK: Final = Progress(0, 0, 1, ZERO, ZERO, Membership())
@@ -63,6 +64,6 @@ def decode_progress(gid: GroupId, key: bytes, raw: bytes) -> Progress:
 def without_prefix(
     rows: Iterator[tuple[bytes, bytes]], length: int
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Rows, their keys without the first `length` bytes."""
+    """Yield the rows with the first `length` bytes of each key removed."""
     for key, value in rows:
         yield key[length:], value

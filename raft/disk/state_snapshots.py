@@ -1,4 +1,4 @@
-"""Snapshots of one replica's state: read out in chunks, and staged where they come in."""
+"""State machine snapshots: reading them in chunks and staging received chunks."""
 
 from collections.abc import Callable, Coroutine, Iterator
 from hashlib import blake2b
@@ -15,26 +15,27 @@ from raft.ports import Disk, DiskSnapshot, Reader
 from raft.types import GroupId, SnapshotMeta
 
 CHUNK_FORMAT: Final = 1
-_CHUNK: Final = Struct(">IBBQQQ")  # checksum of the rest, format, final, index, term, rows before
-_CHUNK_END: Final = Struct(">Q16s")  # only in the final chunk: number and digest of all rows
+# checksum of the rest, format, final, index, term, preceding rows
+_CHUNK: Final = Struct(">IBBQQQ")
+_CHUNK_END: Final = Struct(">Q16s")  # final chunk only: count and digest of all rows
 _DIGEST_BYTES: Final = 16
 _NO_DIGEST: Final = bytes(_DIGEST_BYTES)
 
 
 class Capture:
-    """One consistent state of a replica, read from a disk snapshot in bounded chunks.
+    """A consistent view of a replica's state, read from a disk snapshot in size-limited chunks.
 
-    A chunk is a header (checksum, format, whether it is the last, the snapshot's index and term,
-    rows before it) and a msgpack array of keys and values in turn, in key order. The last one adds
-    the number of rows and a digest of all: a stream that was cut short is no snapshot.
+    A chunk has a header (checksum, format, final flag, the snapshot's index and term, and the
+    number of preceding rows) and a msgpack array of alternating keys and values in key order. The
+    final chunk adds the count and a digest of all rows, so an incomplete stream is never accepted.
     """
 
     def __init__(self, gid: GroupId, rows: DiskSnapshot, now: Progress) -> None:
         self._rows = rows
         key = group_key(PROGRESS, gid)
         raw = rows.get(key)
-        # From the snapshot itself, since one batch wrote it together with the rows. A replica that
-        # has never written anything is still as it was born.
+        # Read the progress from the disk snapshot, because it was written atomically with the rows.
+        # A replica that has never written anything has no record and is in its initial state.
         progress = now if raw is None else decode_progress(gid, key, raw)
         self.meta = SnapshotMeta(progress.applied, progress.membership)
         self._lo = rows_prefix(gid, progress.install)
@@ -42,11 +43,11 @@ class Capture:
 
     @property
     def reader(self) -> Reader:
-        """The rows, by the state machine's own keys; until `close`."""
+        """The rows under the state machine's own keys, valid until `close`."""
         return _PrefixReader(self._rows, self._lo)
 
     def chunks(self, bytes_max: int) -> Iterator[bytes]:
-        """The rows in chunks of about `bytes_max`, but at least one row each."""
+        """Yield the rows in chunks of about `bytes_max` bytes, never splitting a row."""
         skip = len(self._lo)
         pack: list[bytes] = []
         size = before = 0
@@ -72,7 +73,7 @@ class Capture:
 
 
 class _PrefixReader:
-    """The rows of a map that lie below a prefix, without it."""
+    """A view of the rows under a key prefix, with the prefix removed."""
 
     def __init__(self, rows: Reader, prefix: bytes) -> None:
         self._rows, self._prefix = rows, prefix
@@ -90,7 +91,7 @@ class _PrefixReader:
 
 
 class Staging:
-    """A snapshot that is being received, beside the live rows. Made by `ReplicaData.stage`."""
+    """An incoming snapshot, stored next to the live rows. Created by `ReplicaData.stage`."""
 
     def __init__(
         self,
@@ -103,7 +104,7 @@ class Staging:
     ) -> None:
         self.meta, self.number = meta, number
         self.complete = False
-        """Whether the last chunk has come in, and all of them fit together."""
+        """Whether the final chunk has arrived and the whole stream is verified."""
         self._prefix, self._disk = prefix, disk
         self._flip, self._abort = flip, abort
         self._rows = 0
@@ -112,10 +113,11 @@ class Staging:
         self._over = False
 
     def add(self, chunk: bytes) -> None:
-        """Take the next chunk.
+        """Verify and store the next chunk.
 
         Raises:
-            BadChunk: it is damaged, of another snapshot, or not the next; nothing was changed.
+            BadChunk: The chunk is corrupt, out of order or from another snapshot. Nothing was
+                changed.
         """
         if self._over or self.complete:
             raise BadChunk("the snapshot is already complete or was aborted")
@@ -138,13 +140,13 @@ class Staging:
         self._rows, self._digest, self.complete = count, digest, final
 
     async def install(self) -> None:
-        """Make the staged rows the replica's state; that is durable once this returns."""
+        """Make the staged rows the replica's state. The change is durable on return."""
         assert self.complete and not self._over, "the snapshot is incomplete or no longer staged"
         self._over = True
         await self._flip(self)
 
     def abort(self) -> None:
-        """Give the snapshot up: what is staged of it is garbage."""
+        """Abandon the snapshot. Its staged rows become garbage."""
         if not self._over:
             self._over = True
             self._abort(self)

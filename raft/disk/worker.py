@@ -1,4 +1,4 @@
-"""A thread that does one job after the other, beside the loop."""
+"""A worker thread for blocking disk operations."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ Done = Callable[[BaseException | None], None]
 
 
 class Worker:
-    """One thread that does one job after the other, and tells the loop when each is done."""
+    """A thread that runs jobs in order and reports each completion to the event loop."""
 
     def __init__(self, name: str) -> None:
         self._jobs: SimpleQueue[tuple[asyncio.AbstractEventLoop, Job, Done] | None] = SimpleQueue()
@@ -21,11 +21,13 @@ class Worker:
         self._runner.start()
 
     def submit(self, job: Job, done: Done) -> None:
-        """Run `job` in the thread. Then call `done` on the loop, with what it raised or None."""
+        """Run `job` on the thread, then call `done` on the event loop with its exception or
+        None.
+        """
         self._jobs.put((asyncio.get_running_loop(), job, done))
 
     def stop(self) -> None:
-        """Let the thread finish what was submitted, and wait for it."""
+        """Wait for the submitted jobs to finish, and stop the thread."""
         self._jobs.put(None)
         self._runner.join()
 
@@ -35,19 +37,19 @@ class Worker:
             error: BaseException | None = None
             try:
                 job()
-            except BaseException as raised:  # handed on to whoever waits for the job
+            except BaseException as raised:  # passed to `done`
                 error = raised
-            with contextlib.suppress(RuntimeError):  # a closed loop has nobody left who waits
+            with contextlib.suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(done, error)
 
 
 def settle(future: "asyncio.Future[None]", error: BaseException | None) -> None:
-    """Tell whoever waits for it how a job ended; most often a `Done`."""
-    if future.done():  # its waiter may have given up
+    """Resolve `future` with a job's outcome. This is typically called from a `Done` callback."""
+    if future.done():  # the waiter may have been cancelled
         return
     if error is None:
         future.set_result(None)
     else:
         future.set_exception(error)
         if isinstance(error, StorageFailed):
-            future.exception()  # `on_failure` was told: asyncio need not warn where nobody waits
+            future.exception()  # `on_failure` has reported it, so suppress asyncio's warning

@@ -1,19 +1,19 @@
-"""Holds rows that were written and that the database was not given yet (pure).
+"""An in-memory buffer for writes that have not reached the database yet.
 
-After a crash nobody trusts writes that were not flushed, so they may as well wait in memory. The
-database is then given a row once, however often it has changed meanwhile, and a row that was just
-written is read without asking the database. Two things must hold:
+Unflushed writes are discarded after a crash anyway, so they can safely wait in memory. A row then
+reaches the database once however often it changes, and recently written rows are read without a
+database lookup. There are two invariants:
 
-- *A reader sees every write at once.* A row is looked for in the rows that gather, then in the
-  batches that are being handed over, the newest first, and only then in the database. A batch that
-  is being handed over may be in the database already: then both say the same.
-- *The database holds the state after some write, never a mixture.* All that has gathered is handed
-  over as one atomic batch, and the batches one after the other, in order.
+- *Readers see every write immediately.* A lookup checks the buffered rows, then the frozen batches
+  from newest to oldest, and then the database. A frozen batch may already be in the database, in
+  which case both agree.
+- *The database always reflects a prefix of the writes.* All buffered rows are frozen into one
+  atomic batch, and batches are written in order.
 
-A range or a snapshot, which is read for a while, keeps batches that were frozen and never change.
+Range scans and snapshots hold on to frozen batches, which are immutable.
 
-A value may be a *late row* (`raft/ports.py`): an object that makes the row's bytes when they are
-needed. Whoever reads a row here gets bytes. For the database they are made in its own thread.
+A value may be a `raft.ports.LateRow`, which is encoded on demand. Readers always get bytes, and
+encoding for the database happens on its writer thread.
 """
 
 from bisect import bisect_left
@@ -24,31 +24,32 @@ from typing import Final, cast
 from raft.ports import LateRow, LateWrite, Write
 
 LATE_BYTES: Final = 1024
-"""The size that each late row is counted with, since its bytes are not made yet."""
+"""The size assumed for a late row, which is not encoded yet."""
 LOOKS_UNSORTED: Final = 8
-"""A batch is sorted when this many ranges are looked for in it. Sorting costs as much as walking
-over the batch a few times, and most batches are gone before that."""
-MISSING: Final = bytes(bytearray(b"missing"))  # compared by `is`: no other bytes are this object
+"""A batch is sorted after this many range lookups. Sorting costs as much as a few full scans, and
+most batches are written before then.
+"""
+MISSING: Final = bytes(bytearray(b"missing"))  # a sentinel, compared by identity
 
 
 class Batch:
-    """Rows that are handed over together. Each is in it once, and none changes any more.
+    """An immutable set of rows that is written to the database atomically.
 
-    A late row's bytes are made when it is read. The value None means that the row is deleted.
+    Late rows are encoded when they are read. A value of None marks a delete.
     """
 
     __slots__ = ("_keys", "_looks", "_rows")
 
     def __init__(self, rows: dict[bytes, bytes | LateRow | None]) -> None:
         self._rows = rows
-        self._keys: list[bytes] | None = None  # in order, once enough ranges were looked for
+        self._keys: list[bytes] | None = None  # sorted keys, built after enough range lookups
         self._looks = 0
 
     def __len__(self) -> int:
         return len(self._rows)
 
     def get(self, key: bytes) -> bytes | None:
-        """The row's value; None if it is deleted, `MISSING` if the batch does not have it."""
+        """Return the value, None if the key is deleted, or `MISSING` if it is not in the batch."""
         return materialize(self._rows.get(key, MISSING))
 
     def items(self) -> Iterator[tuple[bytes, bytes | None]]:
@@ -56,7 +57,7 @@ class Batch:
             yield key, value if value is None or type(value) is bytes else materialize(value)
 
     def written(self, lo: bytes, hi: bytes) -> dict[bytes, bytes | None]:
-        """The rows with `lo <= key < hi`, in any order."""
+        """Return the rows with `lo <= key < hi`, in no particular order."""
         if self._keys is None:
             self._looks += 1
             if self._looks < LOOKS_UNSORTED:
@@ -69,32 +70,32 @@ class Batch:
 
 
 class WriteBuffer:
-    """The rows that gather, and the batches that are on their way to the database."""
+    """The buffered rows, and the frozen batches that are being written to the database."""
 
     __slots__ = ("_batches", "_rows", "bytes")
 
     def __init__(self) -> None:
         self._rows: dict[bytes, bytes | LateRow | None] = {}
-        self._batches: tuple[Batch, ...] = ()  # the newest first
+        self._batches: tuple[Batch, ...] = ()  # newest first
         self.bytes = 0
-        """The size of the keys and values that gather."""
+        """The size of the buffered keys and values."""
 
     def __len__(self) -> int:
-        """How many rows gather."""
+        """Return the number of buffered rows, excluding frozen batches."""
         return len(self._rows)
 
     @property
     def is_empty(self) -> bool:
-        """Whether the database holds all that was written."""
+        """Whether all writes have reached the database."""
         return not (self._rows or self._batches)
 
     @property
     def batches(self) -> tuple[Batch, ...]:
-        """What is being handed over, the newest first."""
+        """The frozen batches, newest first."""
         return self._batches
 
     def put(self, batch: Sequence[LateWrite]) -> None:
-        """Take a batch; its writes count in order."""
+        """Buffer the writes of a batch, in order."""
         rows = self._rows
         size = self.bytes
         for key, value in batch:
@@ -113,20 +114,22 @@ class WriteBuffer:
         self.bytes = size
 
     def get(self, key: bytes) -> bytes | None:
-        """The value written last; None if the row was deleted, `MISSING` if it is not held here."""
+        """Return the latest value, None if the key is deleted, or `MISSING` if it is not held."""
         value = self._rows.get(key, MISSING)
         if value is MISSING and self._batches:
             value = find(self._batches, key)
         return value if type(value) is bytes else materialize(value)
 
     def written(self, lo: bytes, hi: bytes) -> list[Write]:
-        """The rows held here with `lo <= key < hi`, ascending, in a new list."""
+        """Return a new sorted list of the writes with `lo <= key < hi`."""
         found = written(self._batches, lo, hi) if self._batches else {}
         found.update((key, materialize(row)) for key, row in self._rows.items() if lo <= key < hi)
         return [(key, found[key]) for key in sorted(found)]
 
     def freeze(self) -> Batch | None:
-        """Make a batch of all that gathered, to be handed over; None if there is nothing."""
+        """Move the buffered rows into a new frozen batch and return it, or None if there are
+        none.
+        """
         if not self._rows:
             return None
         batch = Batch(self._rows)
@@ -136,20 +139,20 @@ class WriteBuffer:
         return batch
 
     def forget(self, batch: Batch) -> None:
-        """Drop the oldest batch: the database holds it now."""
+        """Drop the oldest frozen batch, which the database now contains."""
         assert self._batches[-1] is batch, "batches must be written in order"
         self._batches = self._batches[:-1]
 
 
 def materialize(value: bytes | LateRow | None) -> bytes | None:
-    """A value as bytes."""
+    """Encode `value` if it is a late row, and return it unchanged otherwise."""
     if value is None or type(value) is bytes:
         return value
     return cast(LateRow, value).encode()
 
 
 def find(batches: Sequence[Batch], key: bytes) -> bytes | None:
-    """See `WriteBuffer.get`; the newest of the batches comes first."""
+    """Like `WriteBuffer.get`, for batches ordered newest first."""
     for batch in batches:
         value = batch.get(key)
         if value is not MISSING:
@@ -158,7 +161,7 @@ def find(batches: Sequence[Batch], key: bytes) -> bytes | None:
 
 
 def written(batches: Sequence[Batch], lo: bytes, hi: bytes) -> dict[bytes, bytes | None]:
-    """The rows with `lo <= key < hi` in some batches, of which the newest comes first."""
+    """Return the rows with `lo <= key < hi` in batches ordered newest first."""
     found: dict[bytes, bytes | None] = {}
     for batch in reversed(batches):
         found.update(batch.written(lo, hi))
@@ -168,7 +171,7 @@ def written(batches: Sequence[Batch], lo: bytes, hi: bytes) -> dict[bytes, bytes
 def merged(
     stored: Iterator[tuple[bytes, bytes]], writes: Sequence[Write], reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Merge stored rows with writes, both in the same order; of one key the write counts."""
+    """Merge stored rows with writes, both sorted the same way. Writes take precedence."""
     row = next(stored, None)
     for key, value in writes:
         while row is not None and (row[0] > key if reverse else row[0] < key):
