@@ -1,7 +1,10 @@
-"""What a group's log makes of its shards. Pure.
+"""The deterministic state machine that a group's Raft log drives. This package performs no I/O.
 
-`store_machine.py` carries out one command after another. For who serves a shard begin with
-`phases.py`, then `ownership.py`; for transactions with `transactions.py`, and over several groups
-with `two_phase_commit.py`; for keys that end with `ttl.py`.
-`rows.py` has the rows as they lie on the disk.
+- `store_machine.py` applies the commands in log order.
+- `phases.py` and `ownership.py` cover shard ownership and migration. Read them in that order.
+- `transactions.py` covers transactions within one group, and `two_phase_commit.py` those that span
+  groups.
+- `idempotency.py` covers deduplication by idempotency key.
+- `ttl.py` covers key expiry.
+- `rows.py` defines the storage layout.
 """

@@ -1,42 +1,43 @@
-"""Batches: several writes to keys of one shard, all of them done or none (pure).
+"""Atomic batches: several writes to one shard that are applied completely or not at all.
 
-A batch is one command of its shard's log, with one sequence of one session. What must hold, and why
-it does:
+A batch is a single command in the Raft log, and uses one sequence number of one session. It has the
+following properties:
 
-1. *All or nothing, in every state that anybody can see.* The machine does the writes on rows that
-   nobody else sees (`StoreMachine._write_all`), and hands those rows on only when the last write is
-   done. The first refusal (a version, an append past the limit) drops them all, and puts back the
-   shard's highest versions in memory. Rows that are handed on go into the disk batch of their
-   entry, with the session's answer. So they are durable, in snapshots and replayed together or not
-   at all.
-2. *Also while the shard moves.* Each row that is handed on has its change row in the same entry,
-   and a replica that gives out change rows sees whole entries only. A copy under way may have one
-   half of a batch, as it may have half of anything. But nobody serves that copy before its
-   `Install`, and the end that this names lies behind the other half. A batch that is applied after
-   the freeze touches nothing, not even its session (S9), so it is fresh where the shard goes.
-3. *In order.* A write sees those before it: two appends to one key build on each other, and an
-   `if_version` is compared with the version that the batch itself has made by then.
-4. *Once* (C3, C5). `SessionTable` knows a batch by one digest of all its writes. An answer in a
-   session is small, but a batch is answered with a version for each operation. So these versions
-   lie in a row beside the session's, which is written in the same batch, moves with the shard, and
-   is forgotten with the session. A repetition is answered from that row, with the same versions,
-   wherever the shard is by then.
-5. *Alike everywhere.* Rows are handed on in the order in which the writes first touched them.
+1. *It is atomic in every observable state.* `StoreMachine._write_all` runs the writes on a private
+   overlay and applies the overlay only after the last write has succeeded. The first rejection (a
+   version mismatch, or an append beyond the size limit) discards the overlay and restores the
+   shard's in-memory highest versions. The applied rows go into the disk batch of their log entry,
+   along with the result recorded in the session. They are therefore persisted, snapshotted and
+   replayed together.
+2. *It stays atomic during shard migration.* Each applied row gets its change row in the same entry,
+   and a replica serves change rows only from completely applied entries. A transfer in progress may
+   contain half of a batch, but the destination does not serve the shard before `Install`, whose end
+   position lies after the other half. A batch that is applied after the freeze changes nothing, not
+   even its session (S9), so the new owner treats its retry as a new command.
+3. *Its writes run in order.* Each write sees the earlier writes of the batch. Two appends to one
+   key accumulate, and `if_version` is compared with the version that the batch has produced so far.
+4. *It is applied at most once* (C3, C5). `SessionTable` identifies a batch by a digest of all its
+   writes. A session stores only small results, whereas a batch returns one version per operation.
+   These versions are kept in a separate row, which is written in the same disk batch as the
+   session's row, migrates with the shard and is deleted with the session. A retry gets the original
+   versions from that row, whichever group owns the shard by then.
+5. *It is deterministic.* Rows are applied in the order in which the writes first touched them.
 
-That all keys lie in one shard is checked at the door (`GroupServer`), since state machines do not
-know the routing.
+The state machine does not know the key-to-shard routing, so `ProposalFilter` checks that all keys
+belong to one shard before the batch is proposed.
 
-The row of a session's batches, under the prefix of the copy:
+Each session has one results row under the prefix of the shard copy:
 
 ===========================  ======================================================================
-`b` u64 session              format, then of each batch done: u64 seq, u16 count, u64 version, ...
+`b` u64 session              format, then per applied batch: u64 seq, u16 count, u64 version, ...
 ===========================  ======================================================================
 
-When a batch is done, what lies below its floor is taken out of the row. So the row never holds more
-batches than a session's window.
+Applying a batch removes the records below its floor (the lowest sequence number that the client
+still waits for). The row therefore never holds more batches than the session window.
 
-It changes with every batch, and with every transaction, and is next to never read. So it is kept
-decoded, and given on as a *late row*, as the session's own is (`raft/host/sessions.py`).
+The row changes with every batch and transaction but is rarely read. Like the session's own row
+(`raft/host/sessions.py`), it is cached in decoded form and written as a *late row*, which is
+encoded only on demand.
 """
 
 from functools import cache
@@ -54,39 +55,40 @@ _HEAD: Final = Struct(">QH")
 _HEAD_BYTES: Final = _HEAD.size
 _VERSION_BYTES: Final = 8
 _CACHED_MAX: Final = 64
-"""Sessions of one copy whose batches are kept decoded ..."""
+"""Maximum number of sessions per shard copy whose batch results are cached in decoded form."""
 _CACHED_RECORD_BYTES_MAX: Final = 512
-"""... while none of these was answered with more."""
+"""A session is evicted from the cache when it records a result larger than this many bytes."""
 
 
 class BatchAnswers:
-    """The versions that the batches of one copy were answered with.
+    """The versions returned by the batches applied to one shard copy.
 
-    Everything is in the rows that each call is given. What is kept beside them is a mirror, under
-    the same terms as that of a `SessionTable`: nobody else changes these rows while the shard is
-    served, and what was written is never thrown away.
+    All state is in the rows passed to each call. The in-memory cache relies on the same conditions
+    as that of `SessionTable`: no other code changes these rows while the shard is served, and
+    writes to them are never rolled back.
 
     Args:
-        prefix: Of the shard's copy.
+        prefix: The row prefix of the shard copy.
     """
 
     __slots__ = ("_cached", "_prefix")
 
     def __init__(self, prefix: bytes) -> None:
         self._prefix = prefix
-        self._cached: dict[int, _Session] = {}  # by number, the longest known first
+        self._cached: dict[int, _Session] = {}  # by session ID, oldest entry first
 
     def reload(self) -> None:
-        """The rows may be others now: read them anew."""
+        """Drop the cache, because the underlying rows may have been replaced."""
         self._cached.clear()
 
     def remember(
         self, rows: Rows, session: int, seq: int, floor: int, versions: tuple[int, ...]
     ) -> None:
-        """Write down the versions that batch `seq` of a session is answered with.
+        """Record the versions returned by batch `seq` of a session.
 
         Args:
-            floor: Batches below it may be forgotten; at most the session's own floor.
+            floor: Records below this sequence number may be discarded. It must not exceed the
+                session's own floor.
         """
         known = self._cached.get(session) or self._load(rows, session)
         known.raise_floor(floor)
@@ -97,8 +99,7 @@ class BatchAnswers:
             del self._cached[session]
 
     def recall(self, rows: Reader, session: int, seq: int) -> tuple[int, ...]:
-        """The versions that batch `seq` was answered with. The session must have recorded that it
-        was done."""
+        """Return the versions recorded for batch `seq`, which the session must list as applied."""
         record = _records(self._key(session), rows).get(seq)
         assert record is not None, (
             f"session {session} applied batch {seq}, but its recorded versions are missing"
@@ -107,7 +108,7 @@ class BatchAnswers:
         return _record(count).unpack(record)[2:]
 
     def forget(self, rows: Rows, session: int) -> None:
-        """Forget the answers of a session's batches: the session is gone."""
+        """Delete the batch results of an expired session."""
         self._cached.pop(session, None)
         key = self._key(session)
         if rows.get(key) is not None:
@@ -125,18 +126,17 @@ class BatchAnswers:
 
 
 class _Session:
-    """A session's row, decoded: the record of each batch by its sequence, in the order in which
-    they were done."""
+    """A decoded results row: each batch's record by sequence number, in apply order."""
 
     __slots__ = ("floor", "key", "records")
 
     def __init__(self, key: bytes, records: dict[int, bytes]) -> None:
         self.key = key
         self.records = records
-        self.floor = 0  # no record is below it
+        self.floor = 0  # no record has a lower sequence number
 
     def raise_floor(self, floor: int) -> None:
-        """Forget what lies below it."""
+        """Discard the records below `floor`."""
         if floor <= self.floor:
             return
         if floor - self.floor <= len(self.records):
@@ -148,7 +148,7 @@ class _Session:
 
 
 class _Row:
-    """What a session's row says after one batch; see `raft.ports.LateRow`."""
+    """The content of a results row after one batch; implements `raft.ports.LateRow`."""
 
     __slots__ = ("_records",)
 
@@ -161,12 +161,12 @@ class _Row:
 
 @cache
 def _record(versions: int) -> Struct:
-    """Of a batch that was answered with so many."""
+    """Return the layout of a record that holds the given number of versions."""
     return Struct(f">QH{versions}Q")
 
 
 def _records(key: bytes, rows: Reader) -> dict[int, bytes]:
-    """Each batch's record by its sequence, in the order in which they were done."""
+    """Read a results row and return each batch's record by sequence number, in apply order."""
     row = rows.get(key)
     if row is None:
         return {}

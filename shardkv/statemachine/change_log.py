@@ -1,18 +1,18 @@
-"""What changes in a shard while it is copied: one change row for each row put or deleted.
+"""Change tracking for a shard that accepts writes while it is being transferred.
 
-Whatever the state machine does to a row of a shard in `MOVING`, it does through `ChangeLog.noting`.
-That goes for every row that is put or deleted: a client's, a session's, the session counter, the
-highest versions. The change row goes into the same batch, so a replica that has the new row has its
-change row too.
+While a shard is `MOVING`, the state machine makes every put and delete through `ChangeLog.noting`,
+which appends a *change row* that names the modified row. This covers all rows of the shard: client
+data, sessions, the session counter and the highest versions. The change row is written in the same
+disk batch as the change, so a replica that has one also has the other.
 
-A row that one entry changes several times gets one change row for it. No reader can miss anything
-by that: nobody sees the state between two commands of an entry. And since the entry's index is the
-same on every replica, all of them number their change rows alike.
+A row that is modified several times by one log entry gets a single change row. No reader can miss a
+change as a result, because the state between two commands of an entry is never visible. An entry
+has the same index on every replica, so all replicas number their change rows identically.
 
-A row that many entries change has as many change rows, but needs to be sent only once.
-`is_superseded` says which of its change rows may be skipped (`chunks.py` says why that is right).
-What it goes by is held in memory only and may be forgotten; then a row is sent once more. So
-replicas need not agree on it.
+A row that is modified by many entries gets one change row per entry, but has to be sent only once.
+`is_superseded` identifies the change rows that can be skipped; `chunks.py` explains why that is
+safe. It relies on an in-memory index that may be discarded at any time, which only causes a row to
+be sent again. Replicas therefore need not agree on that index.
 """
 
 from collections.abc import Iterator, Sequence
@@ -23,19 +23,19 @@ from raft.types import Index
 from shardkv.statemachine.rows import change_counter, change_key, end_of_copy
 
 LATEST_BYTES_MAX: Final = 16 * 1024 * 1024
-"""Memory for the rows whose last change is remembered, of all shards that leave a group."""
+"""Memory budget for the index of each row's latest change, shared by a group's outgoing shards."""
 LATEST_OVERHEAD_BYTES: Final = 100
-"""What remembering one row takes besides its key."""
+"""Memory used by one entry of that index, in addition to its key."""
 
 
 class ChangeLog:
-    """The change rows of one copy.
+    """The change rows of one shard transfer.
 
     Args:
-        prefix: What the keys of the change rows begin with.
-        skip: The length of the prefix of the copy's rows; a change row holds the rest of a row's
-            key.
-        count: How many change rows there are, which is the counter of the next one.
+        prefix: The key prefix of the change rows.
+        skip: The length of the shard copy's row prefix. A change row stores the modified row's key
+            without that prefix.
+        count: The number of existing change rows, which is also the counter of the next one.
     """
 
     __slots__ = ("_index", "_latest", "_noted", "_skip", "_taken", "bytes_max", "count", "prefix")
@@ -45,20 +45,20 @@ class ChangeLog:
         self.count = count
         self._skip = skip
         self._index = Index(0)
-        self._noted: dict[bytes, None] = {}  # rows that the entry at `_index` changed
-        self._latest: dict[bytes, int] = {}  # row -> its last change row, for some rows
-        self._taken = 0  # bytes that `_latest` takes
+        self._noted: dict[bytes, None] = {}  # rows modified by the entry at `_index`
+        self._latest: dict[bytes, int] = {}  # row -> its latest change row; may be incomplete
+        self._taken = 0  # bytes used by `_latest`
         self.bytes_max = LATEST_BYTES_MAX
 
     def noting(self, rows: Rows, index: Index) -> "ChangeTrackingRows":
-        """`rows`, but each change to them gets its change row, as one of the entry at `index`."""
+        """Wrap `rows` so that each change made by the entry at `index` gets a change row."""
         if index != self._index:
             self._index = index
             self._noted.clear()
         return ChangeTrackingRows(rows, self)
 
     def note(self, key: bytes, rows: Rows) -> None:
-        """The row at `key` is put or deleted."""
+        """Record a put or delete of the row at `key`."""
         if key not in self._noted:
             self._noted[key] = None
             row = key[self._skip :]
@@ -72,12 +72,12 @@ class ChangeLog:
             self.count += 1
 
     def is_superseded(self, row: bytes, counter: int) -> bool:
-        """Whether `row` is known to have changed again after the change row at `counter`."""
+        """Return whether `row` is known to have a change row later than `counter`."""
         return self._latest.get(row, -1) > counter
 
 
 class ChangeTrackingRows:
-    """Rows of one shard that is being copied, as its commands see and change them."""
+    """A view of an outgoing shard's rows that writes a change row for each modification."""
 
     __slots__ = ("_log", "_rows")
 
@@ -110,6 +110,6 @@ class ChangeTrackingRows:
 
 
 def count_changes(rows: Reader, prefix: bytes) -> int:
-    """How many change rows a copy has, read off the last one."""
+    """Return the number of change rows under `prefix`, from the counter of the last one."""
     last = next(iter(rows.range(prefix, end_of_copy(prefix), reverse=True)), None)
     return 0 if last is None else change_counter(last[0]) + 1

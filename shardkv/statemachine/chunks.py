@@ -1,22 +1,23 @@
-"""What a replica gives out of a shard that leaves: the next piece of its copy (pure).
+"""Shard transfer chunks: how a source replica reads the next piece of an outgoing shard.
 
-Why the copy is right although the shard is written meanwhile. Let S be the state of the shard at
-the entry that the copy id names. Every row that was put or deleted since S is named by a change
-row, written in the same batch as the change. Chunks may come from any replicas that have applied
-that entry, each read at its own moment:
+Invariant (S3, S4): once the destination has staged every chunk up to the end position, it holds
+exactly the state that the source froze, including the data, the sessions, their floors and the
+session counter. This holds even though the shard accepts writes during the transfer.
 
-- A row that never changed since S reads the same at every moment, and some chunk has it.
-- Of a row that did change, let c be the last change row that names it. The chunk that covers c was
-  made by a replica that has c, so it holds the row as its last change left it, or says that it is
-  absent. No later chunk has the row, since no change row after c names it. An earlier chunk may
-  hold an older state of the row, or lack it; the later chunk wins, because chunks are staged in the
-  order of their cursors.
-- So a change row may be skipped where the replica has a later one that names the same row. That
-  later one is in the log, every replica gives it the same number, and it lies before any end that
-  the source can tell.
+Let S be the state of the shard at the log entry identified by the copy ID. Every row that was put
+or deleted since S is named by a change row, written in the same disk batch as the change. Chunks
+may come from any replica that has applied that entry, and each chunk is read at a different time.
 
-A destination that has staged everything up to the end therefore holds exactly what the freeze left:
-data, sessions, their counter and floors (S3, S4).
+- A row that has not changed since S has the same value at all times, and some chunk of the initial
+  scan contains it.
+- For a row that has changed, let c be the last change row that names it. The chunk that covers c
+  was read from a replica that has c, so it contains the row's final value or marks the row as
+  deleted. No later chunk contains the row, because no change row after c names it. An earlier chunk
+  may contain an older value or omit the row, but the later chunk overrides it, because chunks are
+  staged in cursor order.
+- A replica may therefore skip a change row if it has a later one for the same row. The later change
+  row comes from the log, has the same counter on every replica, and precedes any end position that
+  the source can report.
 """
 
 from typing import NamedTuple
@@ -31,27 +32,29 @@ from shardkv.types import CopyId
 
 
 class Pulled(NamedTuple):
-    """What a replica gives for a pull, and how much is left after it."""
+    """The result of a pull, and how much of the transfer remains."""
 
-    chunk: Chunk | None  # for the destination's log; None: nothing follows the cursor yet
-    end: int | None  # how many change rows there are; None: the shard is not frozen
-    changes_left: int  # change rows after the chunk
+    chunk: Chunk | None  # for the destination's log; None if nothing follows the cursor yet
+    end: int | None  # the final number of change rows; None until the shard is frozen
+    changes_left: int  # change rows that follow the chunk
 
 
 class Source(NamedTuple):
-    """A shard that leaves, as this replica has it."""
+    """This replica's view of an outgoing shard."""
 
     shard: ShardId
     number: ConfigNumber
     copy_id: CopyId
-    prefix: bytes  # of its rows
+    prefix: bytes  # row prefix of the shard copy
     changes: ChangeLog
     frozen: bool
-    level: int  # that a group needs for the shard's rows
+    level: int  # feature level that the destination needs for these rows
 
 
 def pull(rows: Reader, source: Source, cursor: bytes, bytes_max: int) -> Pulled:
-    """What follows `cursor`, in about `bytes_max` bytes, and at least one row if any follows."""
+    """Return the chunk that starts at `cursor`: about `bytes_max` bytes, and at least one row if
+    any remains.
+    """
     counter = counter_at(cursor)
     total = source.changes.count
     end = total if source.frozen else None
@@ -70,7 +73,7 @@ def pull(rows: Reader, source: Source, cursor: bytes, bytes_max: int) -> Pulled:
 
 
 def changes_left(rows: Reader, source: Source, counter: int, bytes_max: int) -> int:
-    """How many change rows there would be after the chunk from `counter` on."""
+    """Return the number of change rows that would remain after the chunk starting at `counter`."""
     return source.changes.count - _changed_rows(rows, source, counter, bytes_max)[1]
 
 
@@ -90,8 +93,12 @@ def _rows(
 def _changed_rows(
     rows: Reader, source: Source, counter: int, bytes_left: int
 ) -> tuple[dict[bytes, bytes | None], int]:
-    """The rows that change rows from `counter` on name, each once, without those that a later
-    change row names again; and the number of the change row to go on with."""
+    """Read the rows named by the change rows from `counter` on, skipping duplicates and superseded
+    changes.
+
+    Returns:
+        The rows (None for a deleted one), and the counter at which the next chunk starts.
+    """
     prefix, skip = source.changes.prefix, len(source.changes.prefix)
     found: dict[bytes, bytes | None] = {}
     reached = counter

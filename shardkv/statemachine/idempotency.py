@@ -1,31 +1,31 @@
-"""Exactly once by a name that the client gives its request, whoever carries it (pure).
+"""Idempotency keys: deduplication of writes that are retried through a different client.
 
-The numbers that a clerk gives its writes make sure that a write *it* repeats is done once. But a
-client behind HTTP that lost its answer may come again through another node, and so through another
-clerk. Such a client names its request (`Idempotency-Key`), and the shard remembers for a day which
-request had that name, and what it was answered. These rows lie under the shard's prefix, so they
-move with the shard, like its sessions:
+Session sequence numbers deduplicate only the retries of a single clerk. An HTTP client that lost a
+response may retry through another node, and therefore through another clerk. Such a client sends an
+`Idempotency-Key`, and the shard records the request's digest and result under that key for 24
+hours. The records are stored under the shard's prefix, so they migrate with the shard, as its
+sessions do:
 
 ===============================  ===================================================
 key below the copy's prefix      value
 ===============================  ===================================================
-`i` token                        format, u64 when, digest of the request, its answer
-`j` u64 when, token              format; these rows keep the names in order of age
-`k`                              format, u64 the shard's age, u64 how many names there are
+`i` token                        format, u64 created, request digest, result
+`j` u64 created, token           format; an index of the records by age
+`k`                              format, u64 shard age, u64 number of records
 ===============================  ===================================================
 
-*When* is the *age* of the shard at that time, in milliseconds: for how long leaders have served the
-shard, as they measured it and said it through the log (`PassTime`). So no node's wall clock has a
-say. Every replica forgets the same names, a clock that is wrong makes none forget early, and a
-shard does not age while its group is down or while it lies in a backup. The time between a leader's
-last `PassTime` and the start of its successor is not counted: a minute or so. So a name may be
-known for longer than a day, never for less.
+`created` is the shard's *age* when the record was written: the time in milliseconds for which
+leaders have served the shard, as measured by those leaders and committed through the log
+(`PassTime`). No wall clock is involved. Every replica therefore expires the same records, a wrong
+clock cannot expire one early, and a shard does not age while its group is down or while it is in a
+backup. The time between a leader's last `PassTime` and the start of its successor, about a minute,
+is not counted. A record may thus be retained for more than 24 hours, but never for less.
 
-Why a request is done once (C3): the look-up, the write and the record are one command in the log of
-one shard, and a command whose shard is not served touches none of them. Two requests of one name
-are applied one after the other, and the second finds what the first recorded, a final refusal too.
-A shard that has as many names as it may have refuses a new one before anything is done, rather than
-forget an old one too early.
+Invariant (C3): a request with an idempotency key is applied at most once. The lookup, the write and
+the new record are one command in one log, and that command does none of them if the shard is not
+served. Two requests with the same key are applied in log order, so the second finds the result of
+the first, even if that result was a final rejection. A shard whose table is full rejects a new key
+before doing anything, instead of evicting a record early.
 """
 
 from collections.abc import Iterator
@@ -37,17 +37,22 @@ from raft.ports import Reader, Rows
 from shardkv.protocol.commands import PASS_MS_MAX, TOKEN_BYTES, IdempotencyKey
 
 PASS_SECONDS: Final = 50.0
-"""A leader says how much time has passed once it is so much: about once a minute. What has passed
-since then goes with the leader."""
+"""The leader proposes `PassTime` once this many seconds have accumulated, about once a minute.
+
+Time that has accumulated since the last proposal is lost when the leader changes.
+"""
 KEEP_MS: Final = 24 * 3600 * 1000 + PASS_MS_MAX
-"""How long a name is kept: a day, and one `PassTime` more, as a name may be
-given just before one."""
+"""Retention of a record: 24 hours plus one `PassTime`, because a record may be written just before
+one.
+"""
 NAMES_MAX: Final = 100_000
-"""How many names one shard keeps: 12 MB where each is of a single write. With 64 shards that is
-room for 74 named requests a second, all day."""
+"""Maximum number of idempotency keys per shard, about 12 MB if each is for a single write.
+
+With 64 shards, this sustains 74 requests with an idempotency key per second.
+"""
 
 NAMES: Final = b"k"
-"""The key, below a shard's prefix, of its age and its number of names."""
+"""The key, below a shard's prefix, of the row that holds the shard's age and record count."""
 _TOKENS: Final = b"i"
 _AGES: Final = b"j"
 _FORMAT: Final = 1
@@ -56,41 +61,40 @@ _HEAD: Final = Struct(">BQ8s")
 _WHEN: Final = Struct(">Q")
 _STATS: Final = Struct(">BQQ")
 _FORGOTTEN_BY_A_NAME: Final = 2
-"""How many old names a new one makes the shard forget: more than one, so that old names go faster
-than new ones come."""
+"""Expired records deleted per new record. More than one, so that cleanup outpaces insertion."""
 FORGOTTEN_BY_TIME: Final = 1024
-"""How many old names go with one `PassTime`. While there are more, the leader proposes another."""
+"""Expired records deleted per `PassTime`. The leader proposes another while more remain."""
 
 
 class OnceRowDamaged(Exception):
-    """A row does not read as this version writes it: the replica must stop."""
+    """An idempotency row is not in the format that this version writes. The replica must stop."""
 
 
 class ReusedKey(NamedTuple):
-    """The name belongs to another request of the last day."""
+    """The idempotency key was used for a different request within the retention period."""
 
 
 class ExpiryCursor:
-    """How far the names of one copy are forgotten, in the order of their age.
+    """The position in a shard copy's age index up to which expired records have been deleted.
 
-    To look for the oldest name from the front would mean to walk over all that were ever forgotten.
-    This only saves that walk: a replica that starts anew begins at the front, and forgets the same
-    names.
+    Without it, each search for the oldest record would step over the tombstones of all deleted
+    records. It is only an optimization: a restarted replica searches from the beginning and deletes
+    the same records.
     """
 
     __slots__ = ("up_to",)
 
     def __init__(self) -> None:
-        self.up_to = b""  # the key behind the last one that is forgotten
+        self.up_to = b""  # the key just after the last deleted index row
 
 
 class IdempotencyTable:
-    """The names that one shard knows, for the length of one command.
+    """A shard's idempotency records, as seen by a single command.
 
     Args:
-        prefix: Of the shard's copy.
-        names_max: A shard with so many names refuses a new one.
-        forgotten: Kept by the caller for as long as the copy is here.
+        prefix: The row prefix of the shard copy.
+        names_max: The number of records at which the shard rejects new keys.
+        forgotten: The expiry cursor, which the caller keeps for the lifetime of the shard copy.
     """
 
     def __init__(
@@ -107,10 +111,14 @@ class IdempotencyTable:
         self._names_max = names_max
 
     def recall(self, once: IdempotencyKey, digest: bytes) -> bytes | ReusedKey | None:
-        """What the request of this name was answered; None if the name is new, or older than a day.
+        """Look up the result recorded under an idempotency key.
 
         Args:
-            digest: Of the request, 8 bytes.
+            digest: The 8-byte digest of the request.
+
+        Returns:
+            The encoded result, `ReusedKey` if it belongs to a different request, or None if the key
+            is unknown or has expired.
         """
         row = self._rows.get(self._prefix + _TOKENS + once.token)
         if row is None:
@@ -121,16 +129,16 @@ class IdempotencyTable:
         return answer if known == digest else ReusedKey()
 
     def make_room(self) -> bool:
-        """Forget a few old names; returns whether there is room for one more."""
+        """Delete a few expired records, and return whether another record fits."""
         self._forget(_FORGOTTEN_BY_A_NAME)
         self._save()
         return self._count < self._names_max
 
     def remember(self, once: IdempotencyKey, digest: bytes, answer: bytes) -> None:
-        """Remember what the request of this name was answered."""
+        """Record the result of the request with this idempotency key."""
         key = self._prefix + _TOKENS + once.token
         before = self._rows.get(key)
-        if before is not None:  # too old to count, and not forgotten yet
+        if before is not None:  # expired, but not deleted yet
             self._rows.delete(self._age_key(_decoded(before)[0], once.token))
             self._count -= 1
         self._rows.put(key, _HEAD.pack(_FORMAT, self._age, digest) + answer)
@@ -139,7 +147,7 @@ class IdempotencyTable:
         self._save()
 
     def pass_time(self, ms: int) -> None:
-        """Let the shard be so much older, and forget some of the names that are old now."""
+        """Advance the shard's age by `ms`, and delete some of the records that have expired."""
         self._age += ms
         self._forget(FORGOTTEN_BY_TIME)
         self._save()
@@ -166,14 +174,14 @@ class IdempotencyTable:
 
 
 class IdempotencyStats(NamedTuple):
-    """A shard's age in milliseconds, and how many names it knows."""
+    """A shard's age in milliseconds and its number of idempotency records."""
 
     age: int
     names: int
 
 
 def idempotency_stats(rows: Reader, prefix: bytes) -> IdempotencyStats:
-    """The age and the number of names of the shard whose copy has this prefix."""
+    """Read the age and record count of the shard copy with this prefix."""
     row = rows.get(prefix + NAMES)
     if row is None:
         return IdempotencyStats(0, 0)
@@ -188,7 +196,7 @@ def idempotency_stats(rows: Reader, prefix: bytes) -> IdempotencyStats:
 def expired_idempotency_keys(
     rows: Reader, prefix: bytes, age: int, forgotten: ExpiryCursor
 ) -> Iterator[bytes]:
-    """The keys of the names that a shard of this age may forget, the oldest first."""
+    """Yield the age index keys of the records that have expired at this shard age, oldest first."""
     if age >= KEEP_MS:
         lo, hi = max(prefix + _AGES, forgotten.up_to), _old_end(prefix, age)
         if lo < hi:
@@ -197,7 +205,7 @@ def expired_idempotency_keys(
 
 
 def _old_end(prefix: bytes, age: int) -> bytes:
-    """The key behind the last name that a shard of this age may forget."""
+    """Return the exclusive upper bound of the index keys that have expired at this shard age."""
     return prefix + _AGES + _WHEN.pack(age - KEEP_MS + 1)
 
 

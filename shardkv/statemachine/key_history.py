@@ -1,9 +1,9 @@
-"""Tombstones and last writers of the keys that accept hinted writes (pure).
+"""Tombstones and last writers of the keys that accept hinted writes.
 
-A version tells a hinted write whether a present key has changed. It cannot tell whether an absent
-key was created and deleted in the meantime, or whether the same client made the last change. A
-shard records both for the prefixes that it *tracks*, which are those of the `keep_writes` setting.
-Other keys cost nothing.
+A hinted write can use a key's version to detect that an existing key has changed. The version does
+not reveal whether an absent key was created and deleted in the meantime, or whether the same client
+made the last change. A shard records both for the prefixes that it *tracks*, which are those of the
+`hinted_handoff_prefixes` setting. Other keys have no overhead.
 
 =========================  ======================================================================
 key below the shard        value, after a format byte
@@ -16,11 +16,11 @@ key below the shard        value, after a format byte
 =========================  ======================================================================
 
 The tombstone table has a fixed size, so it needs no clock and no garbage collection. A full bucket
-evicts its oldest tombstone and remembers only the highest version that it has evicted.
+evicts its oldest tombstone and keeps only the highest version that it has evicted.
 
 Invariant: `last_delete(key)` is never below the version of the key's last delete. An eviction, or a
-delete from before tracking began, can only overestimate it. That turns a hinted write into a
-sibling needlessly, but never lets one resurrect a deleted key.
+delete from before tracking began, can only cause an overestimate. That may turn a hinted write into
+a sibling unnecessarily, but never lets one resurrect a deleted key.
 """
 
 from collections.abc import Sequence
@@ -34,7 +34,9 @@ from shardkv.statemachine.rows import RowDamaged
 
 BUCKETS: Final = 1024
 BUCKET_TOMBSTONES: Final = 8
-"""Together these make about 270 KiB per shard at most. Both are part of the stored format."""
+"""With `BUCKETS`, this limits the table to about 270 KiB per shard. Both values are part of the
+storage format.
+"""
 
 _FORMAT: Final = 1
 _HASH_BYTES: Final = 8
@@ -45,10 +47,10 @@ _TOMBSTONE: Final = Struct(">8sQQQ")
 
 
 class KeyHistory:
-    """The tracked keys of one copy of a shard.
+    """The history of the tracked keys of one shard copy.
 
     Args:
-        prefix: The prefix of all rows of that copy.
+        prefix: The row prefix of the shard copy.
     """
 
     __slots__ = ("_prefix", "_since", "_tracked")
@@ -83,7 +85,9 @@ class KeyHistory:
         rows.put(self._prefix + b"g", bytes([_FORMAT]) + b"".join(fields))
 
     def sign(self, rows: Rows, key: bytes, version: int, stamp: Stamp) -> None:
-        """Record who put this version of a key, if the key is tracked and the writer is known."""
+        """Record the writer of this version of a key, if the key is tracked and the writer is
+        known.
+        """
         if stamp.writer and self.tracks(key):
             row = _WRITER.pack(_FORMAT, version, stamp.writer, stamp.counter)
             rows.put(self._prefix + b"w" + key, row)
@@ -115,10 +119,10 @@ class KeyHistory:
         return max(evicted, began)
 
     def last_writer(self, rows: Reader, key: bytes, version: int) -> tuple[Stamp, bool]:
-        """Return the key's last known stamp, and whether that write made its current state.
+        """Return the key's last known stamp, and whether that write produced its current state.
 
         Args:
-            version: The key's current version; 0 if it is absent.
+            version: The key's current version, or 0 if it is absent.
         """
         if not self.tracks(key):
             return NO_STAMP, False
@@ -134,7 +138,7 @@ class KeyHistory:
         return (NO_STAMP, False) if tombstone is None else (tombstone[1], version == 0)
 
     def _locate(self, key: bytes) -> tuple[bytes, bytes]:
-        """Return the row key of a key's bucket, and the hash that names the key within it."""
+        """Return the row key of a key's bucket, and the hash that identifies the key within it."""
         digest = blake2b(key, digest_size=_HASH_BYTES + 2).digest()
         bucket = int.from_bytes(digest[_HASH_BYTES:], "big") % BUCKETS
         return self._prefix + b"h" + bucket.to_bytes(2, "big"), digest[:_HASH_BYTES]

@@ -1,40 +1,46 @@
-"""Which shards a group has by its log: configurations, hand-overs, and what they leave (pure).
+"""Shard ownership and migration: configurations, transfer steps and garbage collection.
 
-`StoreMachine` applies the whole log, and does what clients ask; it is made from `OwnedShards`.
+`OwnedShards` applies the commands that move shards between groups. Its subclass `StoreMachine` adds
+the client commands. See `phases.py` for the transition table, `transitions.py` for the
+preconditions of each step, `chunks.py` for the correctness of the transferred data, and
+`migration/plan.py` for which node proposes each step and when.
 
-The safety argument of a hand-over (invariants of shards S1 to S9), by configuration n that takes
-shard s from group A to group B; `phases.py` has the table, `transitions.py` what each step needs,
-`chunks.py` why a copy is right, `migration/plan.py` who does what when:
+**Safety argument** (invariants S1 to S9 in `simulator/invariants.py`). Suppose that configuration n
+moves shard s from group A to group B.
 
-1. *Configure.* A applies `Configure(n)`: s is MOVING. It is served as before, and each row of it
-   that a command puts or deletes has a change row in the same batch (`change_log.py`). The entry's
-   index is the copy id.
-2. *Copy.* Any replica of A that has applied the copy id gives out rows, then what the change rows
-   name. Each chunk is a command in B's log and is staged only at the cursor where the last one
-   ended, of the same copy; so late, repeated and overtaken chunks change nothing, all replicas of B
-   stage the same, and a new leader of B goes on. `Restart` begins a copy again under a new id; B
-   then stages that from its beginning, under a generation of its own.
-3. *Freeze.* A applies `Freeze(n, copy id)`: s is LEAVING from this entry on, and no row of it
-   changes any more. A write that was let in before and is applied after is refused by
-   `StoreMachine._mutate`, not at the door (S9). The number of change rows is the copy's *end*, the
-   same on every replica; and only one that has applied the freeze tells it.
-4. *Install.* `Install(n, copy id, end)` counts only where B's cursor is that end: so B holds what A
-   froze, data, sessions, counter, floors (S3, S4), and serves from this entry on. A does not serve
-   since step 3; so at every instant one group at most does (S1).
-5. *Drop.* A forgets the copy only after a later owner has said from applied state that (s, >= n)
-   is in (`is_in`; S8). It names n; should A own s again by then, its record has a higher number,
-   and the drop changes nothing.
+1. *Configure.* A applies `Configure(n)`, and s becomes MOVING. A keeps serving s, and every row of
+   s that a command puts or deletes gets a change row in the same disk batch (`change_log.py`). The
+   index of the `Configure` entry is the *copy ID*, which identifies this transfer.
+2. *Transfer.* Any replica of A that has applied that entry can serve chunks: first all rows, then
+   the rows named by the change rows. Each chunk is a command in B's log. B stages a chunk only if
+   it belongs to the same transfer and starts at the cursor where the previous chunk ended. Late,
+   duplicate and reordered chunks therefore change nothing, all replicas of B stage the same data,
+   and a new leader of B can resume. `Restart` starts over with a new copy ID, and B then stages
+   that transfer from the beginning under a new generation.
+3. *Freeze.* A applies `Freeze(n, copy ID)`. From this entry on, s is LEAVING and none of its rows
+   change. A write that was admitted before the freeze but is applied after it is rejected at apply
+   time by `StoreMachine._mutate`, so safety does not depend on the admission check (S9). The number
+   of change rows is now the transfer's *end position*. It is the same on every replica, and only a
+   replica that has applied the freeze reports it.
+4. *Install.* `Install(n, copy ID, end)` takes effect only if B's cursor is at that end position. B
+   then holds exactly what A froze, including the data, sessions, session counter and floors (S3,
+   S4), and serves s from this entry on. A stopped serving s in step 3, so at most one group serves
+   s at any instant (S1).
+5. *Drop.* A deletes its frozen copy only after a later owner has confirmed, from applied state,
+   that it took over s under configuration n or later (`is_in`; S8). `Drop` carries n. If A owns s
+   again by then, its record has a higher configuration number and the drop has no effect.
 
-A shard that nobody owned for a while is frozen where it lies (PARKED); it goes to LEAVING at once,
-and its end is 0. A hand-over that freezes first, as the labs' controller drives it, is these steps
-with the freeze right after the configuration.
+A shard without an owner stays frozen in its last group (PARKED). When it is assigned to another
+group, it becomes LEAVING directly, with end position 0. A freeze-first migration, as driven by the
+labs' controller, uses the same steps with the freeze immediately after the configuration.
 
-A group takes configuration n + 1 only when no shard of n is on its way here or away (S5), and each
-configuration in turn; each names the last owner of every shard, also of one that nobody owned for a
-while (`ShardConfig.previous`). So the owners of s follow the history one by one (S2).
+A group applies every configuration in order, and applies n + 1 only when no shard of n is still
+incoming or outgoing (S5). Each configuration names the previous owner of every shard, even of a
+parked one (`ShardConfig.previous`). The owners of s therefore follow the configuration history one
+at a time (S2).
 
-In memory, beside the rows, stand mirrors: each shard's record, the configuration, the highest
-versions. They follow from the rows alone (`reload`), and change as the rows do.
+Each shard's record, the configuration and the highest versions are also cached in memory. These
+caches are derived from the rows alone (`reload`) and are updated together with them.
 """
 
 from typing import Final, NamedTuple
@@ -93,22 +99,22 @@ _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
 
 
 class OwnershipStatus(NamedTuple):
-    """What a group knows of configurations and shards: for status, oracles and tests."""
+    """A group's configuration and shard records, for status reports, invariant checks and tests."""
 
     gid: GroupId
-    config: ShardConfig | None  # None before the first
-    records: tuple[ShardRecord, ...]  # one a shard
+    config: ShardConfig | None  # None before the first configuration
+    records: tuple[ShardRecord, ...]  # one per shard
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class OwnedShards:
-    """One group's shards, as its log gives them and takes them away.
+    """The shards of one group, as assigned and removed by its Raft log.
 
     Args:
-        gid: The group's number, from 1.
-        nshards: How many shards the cluster has, in [1, 16384]; fixed when it is created.
-        window: How many requests of one session may be unacknowledged.
-        sessions_max: How many sessions a shard keeps.
+        gid: The group ID, starting at 1.
+        nshards: The number of shards in the cluster, in [1, 16384]. It is fixed at bootstrap.
+        window: The maximum number of unacknowledged requests per session.
+        sessions_max: The maximum number of sessions per shard.
     """
 
     def __init__(self, gid: GroupId, nshards: int, *, window: int, sessions_max: int) -> None:
@@ -125,19 +131,20 @@ class OwnedShards:
 
     @property
     def uuid(self) -> GroupUuid | None:
-        """Of the group that this is the machine of; None where none was said."""
+        """The group's UUID, or None if `be` was not called."""
         return self._uuid
 
     def be(self, uuid: GroupUuid) -> None:
-        """Be the machine of the group with this uuid: it lets clients in only while its
-        configuration names it so.
+        """Set the group's UUID. The group admits clients only while its configuration names that
+        UUID.
 
-        A group that was recovered under another uuid (`shardctrler.commands.Recover`) may have
-        forgotten the newest moves; it serves again only once it has come to the configuration that
-        names it, and so has taken every move before it. Asked at the door and for reads, and not
-        when a write is applied: what the survivor's log holds was let in by the group it was, and
-        must be applied; nothing else is in the log before the door opens. Where no uuid is said,
-        any will do.
+        A group that was recovered under a new UUID (`shardctrler.commands.Recover`) may have lost
+        its latest migrations. It resumes serving only when it reaches the configuration that names
+        it, and by then it has applied every earlier migration.
+
+        The check applies to admission and to reads, but not when a write is applied. The entries in
+        the survivor's log were admitted by the original group and must be applied, and no other
+        client command enters the log before admission resumes. If no UUID is set, any UUID matches.
         """
         self._uuid = uuid
         self._note_name()
@@ -145,32 +152,36 @@ class OwnedShards:
     def _clear(self) -> None:
         self.config: ShardConfig | None = None
         self.level = LEVEL_MIN
-        """The newest format of commands that this group takes. It never falls."""
-        self.is_named = True  # whether the configuration knows this group by its uuid
+        """The feature level: the newest command format that the group accepts. It never
+        decreases.
+        """
+        self.is_named = True  # whether the configuration names this group's UUID
         self._shards = [self._shard(ShardId(s), ABSENT_RECORD) for s in range(self.nshards)]
         self._unsettled: dict[ShardId, None] = {}
-        # What the keys of garbage begin with, and from where on there is some left: a reader that
-        # began at the front each time would walk over everything that is deleted already.
+        # Maps each garbage prefix to the first key that may still exist under it. Scanning from the
+        # start of the prefix each time would step over the tombstones of all rows deleted so far.
         self._dead: dict[bytes, bytes] = {}
-        self._index = Index(0)  # of the entry that is applied
-        # Shards whose time was said, and shards that came in with a time, since somebody asked last
-        # (`shardkv/server/key_expiry.py`).
+        self._index = Index(0)  # index of the entry being applied
+        # `said` collects the shards whose clock was set by a command, and `came` the shards that
+        # started being served with a clock. `shardkv/server/key_expiry.py` drains both.
         self.said: dict[ShardId, None] = {}
         self.came: dict[ShardId, None] = {}
 
-    # Facts
+    # Queries
 
     @property
     def number(self) -> ConfigNumber:
-        """Of the configuration in force; 0 before the first."""
+        """The number of the current configuration, or 0 before the first."""
         return ConfigNumber(0) if self.config is None else self.config.number
 
     def _note_name(self) -> None:
-        """Bring `is_named` in line with the configuration, which still names a group that has left
-        while shards are to come from it.
+        """Recompute `is_named` from the configuration.
 
-        Whether a group that is not named at all was recovered nobody can say. So it serves nothing;
-        it may hold shards where a later configuration gave up the group that was to have them."""
+        A configuration still names a departed group while shards have to migrate out of it. If it
+        does not name the group at all, the group cannot tell whether it was recovered, so it serves
+        nothing. Such a group may still hold shards if a later configuration abandoned their
+        destination.
+        """
         info = None if self.config is None else self.config.group(self.gid)
         if info is not None:
             self.is_named = self._uuid in (None, info.uuid)
@@ -184,12 +195,14 @@ class OwnedShards:
 
     @property
     def facts(self) -> OwnershipStatus:
-        """Everything that the mirrors say, as a value; costs a pass over all shards."""
+        """A snapshot of the cached ownership state. Takes time proportional to the number of
+        shards.
+        """
         return OwnershipStatus(self.gid, self.config, tuple(shard.record for shard in self._shards))
 
     @property
     def unsettled(self) -> tuple[tuple[ShardId, ShardRecord], ...]:
-        """The shards that are on their way here or away, by number: what is left to do."""
+        """The incoming and outgoing shards, ordered by shard ID."""
         return tuple((shard, self._shards[shard].record) for shard in sorted(self._unsettled))
 
     @property
@@ -197,28 +210,32 @@ class OwnedShards:
         return len(self._unsettled)
 
     def serves(self, shard: ShardId) -> bool:
-        """Whether clients are answered about a shard here."""
+        """Return whether this group serves client requests for the shard."""
         return self._answers_about(self._shards[shard])
 
     def lets_in(self, shard: ShardId) -> bool:
-        """Whether nothing at all stands in the way of a write to the shard."""
+        """Return whether a write to the shard can be admitted without further checks."""
         held = self._shards[shard]
         return held.plain and held.is_named
 
     def refusal(self, shard: ShardId) -> Answer | None:
-        """Why this group does not answer clients about a shard now; None: it does."""
+        """Return the rejection for a shard that this group does not serve, or None if it does."""
         held = self._shards[shard]
         return None if held.serves and self.is_named else self._elsewhere(held)
 
     def pointing(self, answer: Answer, shard: ShardId) -> Answer:
-        """An answer as clients get it: who does not serve a shard also says who had it last by this
-        group's own configuration. Where that is an old one, he has it still, or names the next."""
+        """Add a redirect hint to a `WRONG_GROUP` result: the shard's last owner in this group's
+        configuration.
+
+        If that configuration is outdated, the hinted group either still has the shard or redirects
+        the client to the next owner.
+        """
         if answer.code is Code.WRONG_GROUP and self.config is not None:
             return Answer(Code.WRONG_GROUP, (self.number, self.config.holder(shard)))
         return answer
 
     def _answers_about(self, held: HeldShard) -> bool:
-        """Whether clients are answered about a shard here; see `be` for the second half."""
+        """Return whether the shard is served here. See `be` for the `is_named` condition."""
         return held.serves and self.is_named
 
     def _elsewhere(self, held: HeldShard) -> Answer:
@@ -230,34 +247,37 @@ class OwnedShards:
         return self._shards[shard].record
 
     def epoch(self, shard: ShardId) -> int:
-        """By which sessions tell the logs apart that a shard's state was in: see
-        `shardkv/protocol/causal_tokens.py`."""
+        """Return the shard's epoch, which causal tokens use to distinguish the logs that have held
+        the shard.
+
+        See `shardkv/protocol/causal_tokens.py`.
+        """
         held = self._shards[shard]
         return max(2 * held.record.taken + 1, 2 * held.epoch_number)
 
     def is_in(self, shard: ShardId, number: ConfigNumber) -> bool:
-        """Whether this group has taken over `shard` under configuration `number` or a later one.
+        """Return whether this group took over `shard` under configuration `number` or a later one.
 
-        True means that the frozen copy which a former owner keeps for `number` is of no use any
-        more (S8). It stays true when the shard has moved on from here. Ask applied state only:
-        what is applied is committed.
+        True means that the frozen copy that a previous owner keeps for `number` is no longer needed
+        (S8). The result stays true after the shard has moved on. Call this only on applied state,
+        which is known to be committed.
         """
         return 0 <= shard < self.nshards and self._shards[shard].record.taken >= number > 0
 
     # Configurations
 
     def _configure(self, index: Index, command: Configure, rows: Rows) -> Answer:
-        """Take the next configuration; from this entry on what leaves and arrives is on its way."""
+        """Apply the next configuration, which starts the migration of every reassigned shard."""
         try:
             config = decode_config(command.config)
         except BadConfig as error:
-            # The leader that proposed it could read it: so it is of a newer version than this one.
+            # The proposing leader could decode it, so it comes from a newer version.
             raise StopReplica(
                 f"cannot decode the configuration in entry {index}: {error}"
             ) from error
         if not self._counts_as(config, index):
             return _BAD_COMMAND
-        if config.number <= self.number:  # S7: repeated is done, older changes nothing
+        if config.number <= self.number:  # S7: a duplicate succeeds, an older one is a no-op
             return DONE if config.number == self.number else Answer(Code.OLD, (self.number,))
         if config.number != self.number + 1:
             return Answer(Code.NOT_NEXT, (self.number,))
@@ -272,7 +292,7 @@ class OwnedShards:
             held, previous = self._shards[shard], config.previous[shard]
             record = held.record
             if record.number > config.number:
-                continue  # it is as a later one has it (`transitions.abandon`)
+                continue  # a later configuration already set it (`transitions.abandon`)
             after = transitions.assign(record, self.gid, owner, previous, config.number, index)
             if after is not record:
                 held = self._become(held, after, rows)
@@ -283,14 +303,18 @@ class OwnedShards:
         self._share_memory()
         for held in self._shards:
             if held.come_to(config.number) and held.lifetimes.is_timed:
-                self.came[held.id] = None  # it was here, and waited for this configuration
+                self.came[held.id] = None  # the shard was waiting for this configuration
         rows.put(CONFIG_KEY, encode_config_row(command.config, self.level))
         return DONE
 
     def _raise(self, command: Raise, rows: Rows) -> Answer:
-        """Take commands of this format from here on. The leader proposes it once every node has
-        said that it knows them. The level lies in the row of the configuration; so there must be
-        one."""
+        """Raise the feature level, so that the group accepts commands of that format from this
+        entry on.
+
+        The leader proposes this once every node has reported support for the format. The level is
+        stored in the configuration row, so the command has no effect before the first
+        configuration.
+        """
         row = rows.get(CONFIG_KEY)
         if row is not None and self.level < command.level:
             self.level = command.level
@@ -298,14 +322,16 @@ class OwnedShards:
         return DONE
 
     def _counts_as(self, config: ShardConfig, index: Index) -> bool:
-        """Whether a configuration has as many shards as this group; False is a refusal in which all
-        replicas agree.
+        """Return whether a configuration has the same number of shards as this group.
 
-        They do once the log itself has said how many there are. Before the first configuration
-        only this node says so, and it may be wrong: then every other replica takes the entry.
+        False must be a rejection on which all replicas agree. They do agree once an earlier
+        configuration in the log has fixed the number. Before that, the only source is this node's
+        own setting. If that is wrong, every other replica accepts the entry, so this replica must
+        stop instead of diverging.
 
         Raises:
-            StopReplica: nothing in the log says that this node is right.
+            StopReplica: The numbers differ, and no earlier configuration confirms this node's
+                number.
         """
         if len(config.shards) == self.nshards:
             return True
@@ -317,14 +343,16 @@ class OwnedShards:
         return False
 
     def _share_memory(self) -> None:
-        """Divide the memory for what changes among the shards that are being copied: all of them,
-        where the group leaves."""
+        """Divide the change index's memory budget among the outgoing shards.
+
+        If the group is leaving the cluster, all of its shards are outgoing at once.
+        """
         logs = [held.changes for held in self._shards if held.changes is not None]
         for changes in logs:
             changes.bytes_max = LATEST_BYTES_MAX // len(logs)
 
     def _abandon(self, index: Index, command: Abandoned, rows: Rows) -> Answer:
-        """Wait no more for groups that a later configuration gives up for lost."""
+        """Stop waiting for the groups that a later configuration abandons as permanently lost."""
         try:
             config = decode_config(command.config)
         except BadConfig as error:
@@ -344,45 +372,58 @@ class OwnedShards:
             held = self._become(self._shards[shard], after, rows)
             if arrives:
                 self._begin_after(held, config.number, rows)
-            elif after.phase is Phase.PARKED:  # it was frozen: the lost group may have served it
+            elif after.phase is Phase.PARKED:  # it was frozen, so the lost group may have served it
                 self._go_beyond(held, config.number, rows)
         self._note_name()
         return DONE
 
     def _is_renamed_by(self, config: ShardConfig) -> bool:
-        """Whether `config` knows this group by another uuid than the one before did."""
+        """Return whether `config` gives this group a different UUID than the current
+        configuration.
+        """
         before = None if self.config is None else self.config.groups.get(self.gid)
         after = config.groups.get(self.gid)
         return before is not None and after is not None and before.uuid != after.uuid
 
     def _skip_what_is_lost(self, number: ConfigNumber, rows: Rows) -> None:
-        """Entries are lost that may have opened sessions and given versions: none comes again.
-        Every shard is settled here, so nothing is being copied."""
+        """Skip the session IDs and versions that the entries lost in a recovery may have issued.
+
+        No shard is migrating at this point, so the writes need no change rows.
+        """
         for held in self._shards:
             if held.record.phase is not Phase.ABSENT:
                 self._go_beyond(held, number, rows)
 
     def _go_beyond(self, held: HeldShard, number: ConfigNumber, rows: Rows) -> None:
-        """Of a shard whose rows are here: give no session number and no version that a lost entry
-        may have given, by what configuration `number` tells."""
+        """Advance a surviving shard past every session ID and version that a lost entry may have
+        issued.
+
+        `number` is the configuration that records the loss.
+        """
         held.sessions.skip(rows, SESSIONS_SKIPPED)
         held.begin_epoch(epochs.epoch_start(number), rows)
         self._mirror(held, rows)
 
     def _begin_after(self, held: HeldShard, number: ConfigNumber, rows: Rows) -> None:
-        """A shard whose rows are lost begins anew: with session numbers and versions that it cannot
-        have given before, so that nobody who remembers one is taken for another (C3, S4). It may do
-        so several times on the way to configuration `number`: before that nobody is let in."""
+        """Initialize an empty replacement for a shard whose data was lost.
+
+        Session IDs and versions start above any that the shard can have issued, so one that a
+        client still holds is never confused with a new one (C3, S4). This may happen several times
+        before the group reaches configuration `number`, which is safe because the shard admits no
+        clients until then.
+        """
         beyond = epochs.epoch_start(number)
         held.sessions.skip(rows, beyond)
         held.begin_epoch(beyond, rows)
         self._mirror(held, rows)
 
     def _fits(self, config: ShardConfig) -> bool:
-        """Whether `previous` says of each shard here, and of none else, that it was here last (S2).
+        """Return whether `config.previous` names this group for exactly the shards that it holds
+        (S2).
 
-        The controller sees to it. A configuration of another history, taken all the same, could
-        make a shard anew beside the one that holds the data: so it is refused, and nothing moves.
+        The controller guarantees this. Applying a configuration from a different history could
+        create an empty shard alongside the one that holds the data, so such a configuration is
+        rejected and no shard moves.
         """
         return all(
             (held.record.phase is Phase.ABSENT) == (previous != self.gid)
@@ -390,22 +431,26 @@ class OwnedShards:
             for held, previous in zip(self._shards, config.previous, strict=True)
         )
 
-    # Steps of a hand-over
+    # Migration steps
 
     def pull(self, rows: Reader, request: PullRequest) -> chunks.Pulled | Answer:
-        """What follows the cursor of a shard that leaves; or why there is nothing (`_leaving`).
+        """Return the next chunk of an outgoing shard, or the reason that there is none (see
+        `_leaving`).
 
-        Any replica may answer, from its applied state, whatever its group itself waits for (L12).
+        Any replica may respond from its applied state, regardless of what its own group is waiting
+        for (L12).
         """
         source = self._leaving(request)
         if isinstance(source, Answer):
             return source
-        # An older copy than the present one is begun anew.
+        # A request for an older transfer starts the current one from the beginning.
         cursor = request.cursor if request.copy_id in (NO_COPY, source.copy_id) else b""
         return chunks.pull(rows, source, cursor, min(request.bytes_max, CHUNK_BYTES_MAX))
 
     def changes_left(self, rows: Reader, request: PullRequest) -> int | Answer:
-        """How many change rows would be left after what `pull` gives for a cursor among them."""
+        """Return how many change rows would remain after `pull`. The cursor must be among the
+        change rows.
+        """
         source, counter = self._leaving(request), counter_at(request.cursor)
         if isinstance(source, Answer):
             return source
@@ -413,15 +458,15 @@ class OwnedShards:
         return chunks.changes_left(rows, source, counter, request.bytes_max)
 
     def _leaving(self, request: PullRequest) -> chunks.Source | Answer:
-        """The shard that is asked for, if it leaves under that configuration.
+        """Return the requested shard if it is outgoing under the request's configuration.
 
-        A shard that is merely PARKED is not given out: this replica may be behind, and its group
-        may have had the shard again between the parking and the request's configuration.
+        A shard that is only PARKED is not transferred. This replica may be lagging, and its group
+        may have served the shard again between the parking and the request's configuration.
 
         Returns:
-            It; or OLD (it was dropped, for the target or a later owner had it), or OUT_OF_STEP (not
-            on its way for that number, or of a copy yet to come: this replica is behind; ask
-            again).
+            The shard, or a rejection. OLD means that the shard was dropped because the destination
+            or a later owner has installed it. OUT_OF_STEP means that this replica has not reached
+            that configuration or copy ID yet, and the caller should retry.
         """
         _, shard, number, copy_id, *_ = request
         if not 0 <= shard < self.nshards:
@@ -436,31 +481,34 @@ class OwnedShards:
         if copy_id > record.copy_id:
             return transitions.OUT_OF_STEP
         if not self.is_named and not epochs.is_renewed(record.copy_id):
-            # Of a group that was recovered and has not renewed it (`transitions.renew`): who has
-            # staged what this group forgot would put two copies together, and go on with its
-            # sessions.
+            # The group was recovered and has not restarted this transfer yet (`transitions.renew`).
+            # A destination that staged rows which this group has lost would mix two different
+            # states of the shard and continue with the resulting sessions.
             return transitions.OUT_OF_STEP
         assert held.changes is not None, record
         frozen = record.phase is Phase.LEAVING
-        # Up to level 2 a group has no rows that a group of level 1 does not know.
+        # Feature level 2 adds no rows that a group at level 1 cannot read.
         level = self.level if self.level > 2 else LEVEL_MIN
         return chunks.Source(
             shard, number, record.copy_id, held.prefix, held.changes, frozen, level
         )
 
     def extent(self, shard: ShardId) -> tuple[bytes, bytes]:
-        """The range `[lo, hi)` of the keys of a shard's rows here."""
+        """Return the key range `[lo, hi)` of the shard's rows in this group."""
         prefix = self._shards[shard].prefix
         return prefix, end_of_copy(prefix)
 
     def changes(self, shard: ShardId) -> int:
-        """How many change rows a shard on its way from here has; 0 for any other."""
+        """Return the number of change rows of an outgoing shard, or 0 for any other shard."""
         changes = self._shards[shard].changes
         return 0 if changes is None else changes.count
 
     def _chunk(self, held: HeldShard, command: Chunk, rows: Rows) -> Answer:
-        """Stage a chunk if it is the very next one of the very copy that is being staged (S3), and
-        the group knows such rows: a shard's locks and ends are no rows to pass over."""
+        """Stage a chunk if it is the next one of the current transfer (S3).
+
+        The group must be at the feature level that the chunk's rows require, because it would
+        otherwise ignore the shard's locks and TTLs.
+        """
         if self.level < command.level:
             return Answer(Code.TOO_EARLY, (self.level,))
         after = transitions.fence(held.record, command) or transitions.stage(
@@ -491,8 +539,12 @@ class OwnedShards:
         )
 
     def _renew(self, held: HeldShard, command: Renew, rows: Rows) -> Answer:
-        """Sessions that lost entries opened are skipped, and versions that they gave, as where the
-        group is named (`_configure`): the shard may be elsewhere by then."""
+        """Restart or abandon a shard's migration after this group was recovered.
+
+        This also skips the session IDs and versions that lost entries may have issued. `_configure`
+        does the same when it reaches the configuration that names the group, but the shard may have
+        left by then.
+        """
         before = held.record
         after = transitions.fence(before, command) or transitions.renew(
             before, command, self._index
@@ -517,8 +569,13 @@ class OwnedShards:
         return DONE
 
     def _become(self, held: HeldShard, after: ShardRecord, rows: Rows) -> HeldShard:
-        """The one place where a shard's record changes, row and mirror together; what is of no use
-        from here on becomes garbage. Returns the shard, which is another object in a new copy."""
+        """Replace a shard's record on disk and in memory, and mark unreferenced rows as garbage.
+
+        This is the only place where a record changes.
+
+        Returns:
+            The shard, which is a new object if its generation changed.
+        """
         before = held.record
         assert after.number >= before.number and after.taken >= before.taken, (before, after)
         rows.put(record_key(held.id), encode_record(after))
@@ -533,18 +590,18 @@ class OwnedShards:
         if begins:
             held.begin_copy()
         self._mirror(held, rows)
-        if begins:  # with the memory of one alone
+        if begins:  # a new change log starts with the whole memory budget
             self._share_memory()
         return held
 
-    # Mirrors
+    # In-memory caches
 
     def reload(self, rows: Reader) -> None:
-        """Forget all mirrors and read them from `rows`: after a start or an installed snapshot.
+        """Rebuild all in-memory state from `rows`, after a restart or a snapshot installation.
 
         Raises:
-            RowDamaged: A row of another format, or of no shape that this version writes.
-            StopReplica: The rows are for another number of shards.
+            RowDamaged: A row has an unknown format or is malformed.
+            StopReplica: The rows were written for a different number of shards.
         """
         self._clear()
         data = rows.get(CONFIG_KEY)
@@ -569,7 +626,9 @@ class OwnedShards:
         self._dead = {prefix: prefix for prefix in find_dead(rows, dict.fromkeys(alive))}
 
     def _mirror(self, held: HeldShard, rows: Reader) -> None:
-        """Bring what is derived from a record in line with it. Checked again after a load."""
+        """Update the state derived from a shard's record and check its invariants. Also runs after
+        a reload.
+        """
         if held.refresh(rows, self.number) and held.lifetimes.is_timed:
             self.came[held.id] = None
         if held.record.phase in SETTLED:
@@ -587,14 +646,15 @@ class OwnedShards:
         held.is_named = self.is_named
         return held
 
-    # Garbage
+    # Garbage collection
 
     def garbage(self, rows: Reader, rows_max: int) -> list[Write]:
-        """Deletes for at most `rows_max` rows, or 4 MiB, of copies that no record names; [] for
-        none.
+        """Return deletes for up to `rows_max` rows or 4 MiB of unreferenced shard copies, or [] if
+        none remain.
 
-        Each replica cleans up by itself, not through the log: no command ever reads these rows,
-        and their generation never comes back. The deletes must be written before the next call.
+        Each replica collects garbage independently of the log. This is safe because no command
+        reads these rows and their generation is never reused. The caller must write the deletes
+        before calling again.
         """
         deletes: list[Write] = []
         size = 0
@@ -607,6 +667,6 @@ class OwnedShards:
                     self._dead[prefix] = key
                     return deletes
                 deletes.append((key, None))
-                size += len(value)  # LevelDB reads it, and checks it
+                size += len(value)  # LevelDB reads and checksums the value
             del self._dead[prefix]
         return deletes

@@ -1,17 +1,21 @@
-"""A shard's life in one group: the table, and nothing beside it.
+"""The phases of a shard within one group, and the table of legal transitions.
 
-The phase alone decides who serves (invariant S1): of the phases below only `SERVING` and `MOVING`
-answer clients, and a shard is in one of them in one group at most, because
+Invariant S1: at most one group serves a shard. A group serves a shard only in `SERVING` and
+`MOVING`, and at most one group has the shard in either phase, for these reasons:
 
-- it leaves the two by an entry of its group's log (the freeze, or the parking), and never comes
-  back under that configuration: no row below leads from `LEAVING` to a phase that serves;
-- the next group reaches `SERVING` only over `INSTALLED`, which names the end of the changes; only a
-  group in `LEAVING` tells an end (`OwnedShards.pull`), and after it nothing changes there;
-- `CREATED` and `RETURNED` need no copy: nobody ever had the shard, or nobody else had it since it
-  was parked here. The history of configurations says so, and it is the same for every group;
-- `ABANDONED` is an operator's word, numbered in the history: the group at the other end is gone for
-  good (`transitions.abandon` says what is asked before a shard begins anew); or this group was
-  recovered, and the shard had come in by an entry that is lost (`transitions.renew`).
+- A shard leaves these two phases through an entry in its group's log (the freeze, or the
+  configuration that parks it) and never returns under the same configuration. No transition leads
+  from `LEAVING` to a serving phase.
+- The next group reaches `SERVING` through `INSTALLED`, which requires the end position of the
+  change rows. Only a group in `LEAVING` reports an end position (`OwnedShards.pull`), and the shard
+  does not change there afterward.
+- `CREATED` and `RETURNED` need no transfer, because no group has ever owned the shard, or no other
+  group has owned it since it was parked here. Both facts come from the configuration history, which
+  is the same for every group.
+- `ABANDONED` follows from an operator's decision that is recorded in the configuration history.
+  Either the other group of the migration is permanently lost (`transitions.abandon` lists what is
+  checked before a shard restarts empty), or this group was recovered and has lost the entry that
+  installed the shard (`transitions.renew`).
 """
 
 from collections.abc import Mapping
@@ -21,36 +25,36 @@ from typing import Final
 
 
 class Phase(IntEnum):
-    """Where a shard stands in this group. The numbers are stored."""
+    """The state of a shard in this group. The numeric values are part of the storage format."""
 
     # Wire format: status replies carry these names in lower case; the CLI and web UI compare them.
-    ABSENT = 0  # nothing here; another group has it, or nobody
-    ARRIVING = 1  # owned by this group, and on its way here
-    SERVING = 2  # answers clients
-    MOVING = 3  # answers clients, and notes what changes while the next owner copies
-    LEAVING = 4  # frozen, and given out to the next owner, until that one has it
-    PARKED = 5  # frozen: the configuration gives it to nobody; handed on from here later
+    ABSENT = 0  # not stored here; owned by another group or by none
+    ARRIVING = 1  # assigned to this group, and being transferred to it
+    SERVING = 2  # serves clients
+    MOVING = 3  # serves clients and tracks changes while the next owner pulls it
+    LEAVING = 4  # frozen; available to the next owner until that group has installed it
+    PARKED = 5  # frozen and unassigned; kept here until it gets an owner
 
 
 class Event(Enum):
-    """What happens to a shard in this group: by a configuration, or by a step of a copy."""
+    """The cause of a phase transition: a configuration change or a migration step."""
 
-    CREATED = "created"  # assigned here, and no group ever had it
-    ASSIGNED = "assigned"  # assigned here, and another group has it
+    CREATED = "created"  # assigned here, and never owned before
+    ASSIGNED = "assigned"  # assigned here, and held by another group
     REASSIGNED = "reassigned"  # assigned to another group
-    UNASSIGNED = "unassigned"  # assigned to nobody
+    UNASSIGNED = "unassigned"  # assigned to no group
     RETURNED = "returned"  # assigned here again after it was parked here
-    RESTARTED = "restarted"  # too much has changed: the copy begins again
-    FROZEN = "frozen"  # the next owner has nearly all of it: nothing changes here any more
-    INSTALLED = "installed"  # the copy is complete: this group takes over
-    CONFIRMED = "confirmed"  # a later owner has it: what is here is of no use
-    ABANDONED = "abandoned"  # nothing will come of the copy: one of its two groups lost its state
-    RENEWED = "renewed"  # this group was recovered: the copy given out begins again, still frozen
-    LOST = "lost"  # and what is here was given on by it already, as the history has it
+    RESTARTED = "restarted"  # too many changes have accumulated: the transfer starts over
+    FROZEN = "frozen"  # the next owner has almost caught up: writes stop here
+    INSTALLED = "installed"  # the transfer is complete: this group takes over
+    CONFIRMED = "confirmed"  # a later owner has installed it: the local copy is obsolete
+    ABANDONED = "abandoned"  # the transfer cannot finish: one of its groups lost its state
+    RENEWED = "renewed"  # this group was recovered: the transfer starts over, still frozen
+    LOST = "lost"  # the destination is lost, and the history has already moved the shard on from it
 
 
 NEXT: Final[Mapping[tuple[Phase, Event], Phase]] = MappingProxyType(
-    {  # absent means refused
+    {  # any pair that is not listed is illegal
         (Phase.ABSENT, Event.CREATED): Phase.SERVING,
         (Phase.ABSENT, Event.ASSIGNED): Phase.ARRIVING,
         (Phase.ARRIVING, Event.INSTALLED): Phase.SERVING,
@@ -71,14 +75,14 @@ NEXT: Final[Mapping[tuple[Phase, Event], Phase]] = MappingProxyType(
 )
 
 SERVES: Final = (Phase.SERVING, Phase.MOVING)
-"""Clients are answered here (S1), and nowhere else."""
+"""The only phases in which a group serves clients (S1)."""
 
 SETTLED: Final = (Phase.ABSENT, Phase.SERVING, Phase.PARKED)
-"""A group takes the next configuration only when each of its shards is in one of these (S5)."""
+"""A group applies the next configuration only when all its shards are in these phases (S5)."""
 
 
 class IllegalTransition(AssertionError):
-    """An event that the table does not have in this phase: our own mistake; the replica stops."""
+    """An event is not allowed in the current phase. This is a bug, and the replica stops."""
 
     def __init__(self, phase: Phase, event: Event) -> None:
         super().__init__(f"a shard in phase {phase.name} cannot be {event.value}")
@@ -86,7 +90,7 @@ class IllegalTransition(AssertionError):
 
 
 def advance(phase: Phase, event: Event) -> Phase:
-    """The phase after `event`; raises IllegalTransition for what the table does not have."""
+    """Return the phase after `event`. Raise `IllegalTransition` if the table has no such entry."""
     after = NEXT.get((phase, event))
     if after is None:
         raise IllegalTransition(phase, event)
@@ -94,7 +98,9 @@ def advance(phase: Phase, event: Event) -> Phase:
 
 
 def diagram() -> str:
-    """The table as a Mermaid state diagram, for the documents; phases not in it are left out."""
+    """Render the table as a Mermaid state diagram for the docs, omitting phases that it does not
+    use.
+    """
     lines = ["stateDiagram-v2", f"    [*] --> {Phase.ABSENT.name}"]
     lines += [
         f"    {before.name} --> {after.name}: {event.value}"

@@ -1,46 +1,46 @@
-"""The rows of a group's state machine: what their keys and values look like.
+"""Storage layout of a group's state machine: the keys and values of its rows.
 
 ========================================  =========================================================
-key (below group and install)             value
+key (below group and install number)      value
 ========================================  =========================================================
-`c`                                       the group's level, the encoded configuration
-`r` u16 shard                             the shard's record: phase, numbers, where its copy stands
-`s` u16 shard, u64 generation, `b` ...    what sessions' batches were answered (`batches.py`)
-`s` u16 shard, u64 generation, `d` key    a client's row: format, u64 version, the value
-`s` u16 shard, u64 generation, `v`        format, u64: the highest version that any key was given,
-                                          u64: the highest that any deleted key had, u64: where the
-                                          epoch of its versions begins (`shard.py`)
+`c`                                       the group's feature level, the encoded configuration
+`r` u16 shard                             the `ShardRecord`: phase, numbers, transfer progress
+`s` u16 shard, u64 generation, `b` ...    the results of each session's batches (`batches.py`)
+`s` u16 shard, u64 generation, `d` key    client data: format, u64 version, the value
+`s` u16 shard, u64 generation, `v`        format, u64 highest version issued, u64 highest version
+                                          of a deleted key, u64 start of the epoch (`shard.py`)
 `s` u16 shard, u64 generation, `t` ...    the session table (`raft/host/sessions.py`)
-`s` u16 shard, u64 generation, `u` ...    by u64 session: format, the limited user who opened it
-`s` u16 shard, u64 generation, `i` ...    names that clients gave their requests; their order and
-                                          their number are in `j` ... and `k` (`idempotency.py`)
-`s` u16 shard, u64 generation, `p` ...    parts of transactions that other shards decide; those that
-                                          this one has decided are in `o` ...
+`s` u16 shard, u64 generation, `u` ...    by u64 session: format, the restricted user who opened it
+`s` u16 shard, u64 generation, `i` ...    idempotency records; their age index is in `j` ... and
+                                          their count in `k` (`idempotency.py`)
+`s` u16 shard, u64 generation, `p` ...    prepared parts of transactions that other shards
+                                          coordinate; this shard's commit records are in `o` ...
                                           (`two_phase_commit.py`)
-`s` u16 shard, u64 generation, `l` ...    when keys end; the order in which they do is in `x` ...,
-                                          the shard's clock in `e` (`ttl.py`)
+`s` u16 shard, u64 generation, `l` ...    TTL entries; the expiry index is in `x` ... and the
+                                          shard's clock in `e` (`ttl.py`)
 `s` u16 shard, u64 generation, `g`        the prefixes whose keys are tracked for hinted writes;
                                           their tombstones are in `h` ..., their last writers in
                                           `w` ... (`key_history.py`)
-`m` u16 shard, u64 copy id, u64 counter   a *change row*: the key, below the prefix of the copy, of
-                                          a row put or deleted since the copy began
+`m` u16 shard, u64 copy ID, u64 counter   a *change row*: the key, without the copy's prefix, of a
+                                          row that was put or deleted since the transfer started
 ========================================  =========================================================
 
-Everything of one copy of a shard lies under one prefix. So data, sessions, counter and floors are
-all moved alike, as rows, and a copy comes and goes by a change of its shard's record alone. Numbers
-are big-endian, so that keys are in the order of their numbers. A client's key is the last part of
-its row's key and is kept exactly: whatever bytes it has, it reaches no other row.
+A *shard copy* is the set of rows that a group stores for one generation of a shard. They all share
+one prefix. A migration therefore transfers data, sessions, the session counter and floors uniformly
+as rows, and a copy is activated or dropped by changing only the shard's record. Integers are
+big-endian, so keys sort numerically. A client's key is stored verbatim as the last component of its
+row key, so no client key can address another row.
 
-Why late clean-up and late chunks touch nothing alive (invariant S8). The *generation* is the index
-of the entry that began this copy here. An index is applied once, and only one copy of a shard
-begins at it, so no two copies of a shard in one group ever have the same prefix. The *copy id*,
-under which change rows lie, is the index of the entry that began to give the shard out, and is
-unique in the same way. After a recovery, which lets indexes be given again, copy ids are above all
-that were given before (`epochs.py`).
+Invariant (S8): delayed garbage collection and late chunks never touch live rows. The *generation*
+is the index of the log entry that created the shard copy in this group. Each index is applied once
+and creates at most one copy of a shard, so two copies of a shard in one group never share a prefix.
+The *copy ID*, under which change rows are stored, is the index of the entry that started the
+outgoing transfer, and is unique for the same reason. A recovery allows indexes to be reused, so
+copy IDs issued after one are chosen above all earlier ones (`epochs.py`).
 
-A *cursor* says how far a copy has come, and only ascends. First it is the key, below the prefix, of
-the next row. When the rows are done it is `changes_cursor(counter)`, the next change row, which is
-above every key.
+A *cursor* marks the progress of a transfer and only increases. During the initial scan, it is the
+key of the next row, without the prefix. After that, it is `changes_cursor(counter)`, which
+identifies the next change row and sorts above every row key.
 """
 
 from struct import Struct
@@ -57,18 +57,18 @@ from shardkv.types import NO_COPY, NO_GENERATION, CopyId, Generation, Row
 
 CONFIG_KEY: Final = b"c"
 RECORDS: Final = (b"r", b"s")
-"""The range `[lo, hi)` of the keys of all records."""
+"""The key range `[lo, hi)` of all shard records."""
 COPIES: Final = (b"s", b"t")
-"""The range `[lo, hi)` of the keys of all copies, dead ones too."""
+"""The key range `[lo, hi)` of all shard copies, including garbage."""
 CHANGES: Final = (b"m", b"n")
-"""The range `[lo, hi)` of the keys of all change rows, dead ones too."""
+"""The key range `[lo, hi)` of all change rows, including garbage."""
 
 DATA: Final = b"d"
 SESSIONS: Final = b"t"
 VERSIONS: Final = b"v"
 
 LEVEL_MIN: Final = 1
-"""The level of a group that has never taken a command of a newer format."""
+"""The initial feature level of a group."""
 
 _FORMAT: Final = 1
 _RECORD_FORMAT: Final = 2
@@ -79,11 +79,11 @@ _VERSIONS: Final = Struct(">BQQQ")
 _PREFIX_END: Final = COPY_END * (COUNTER.size + 1)
 ROW_OVERHEAD_BYTES: Final = _VERSION.size
 DATA_KEY_BYTES: Final = _PREFIX.size + len(DATA)
-"""How many bytes stand before the client's key in the key of a data row."""
+"""The number of bytes that precede the client's key in the key of a data row."""
 
 
 class RowDamaged(Exception):
-    """A row does not read as this version writes it: the replica must stop."""
+    """A row is not in the format that this version writes. The replica must stop."""
 
     def __init__(self, key: bytes, row: bytes) -> None:
         super().__init__(
@@ -93,38 +93,44 @@ class RowDamaged(Exception):
 
 
 class ShardRecord(NamedTuple):
-    """What a group knows of a shard: a row, and the same in memory.
+    """A group's ownership state for one shard, stored as a row and cached in memory.
 
-    `number` is the highest configuration that has moved the shard here; a step of an older one
-    changes nothing (invariant S7). Invariants: `taken <= number`. A shard that is not settled has
-    the group's own configuration as its `number`, since the group takes the next one only when all
-    are settled.
+    `number` is the highest configuration that has changed the shard's state in this group. A
+    migration step for an older configuration has no effect (S7).
+
+    Invariants: `taken <= number`, and a migrating shard's `number` equals the group's current
+    configuration, because the group applies the next one only when no shard is migrating.
     """
 
     phase: Phase = Phase.ABSENT
     number: ConfigNumber = ConfigNumber(0)
     taken: ConfigNumber = ConfigNumber(0)
-    """The highest configuration under which this group took the shard over. It never falls,
-    so it still answers a source's question (is the shard in, under n or later?) after the
-    shard has moved on."""
+    """The highest configuration under which this group took over the shard.
+
+    It never decreases, so the group can confirm a takeover to the source even after the shard has
+    moved on.
+    """
     generation: Generation = NO_GENERATION
-    """The generation of the rows, live or staged; NO_GENERATION exactly when ABSENT."""
+    """The generation of the live or staged rows. It is NO_GENERATION if and only if ABSENT."""
     peer: GroupId = GroupId(0)
-    """ARRIVING: the source. MOVING, LEAVING: the next owner. Otherwise 0."""
+    """The source group if ARRIVING, the destination if MOVING or LEAVING, and otherwise 0."""
     copy_id: CopyId = NO_COPY
-    """MOVING, LEAVING: the copy that is given out. ARRIVING: the copy that is staged; NO_COPY
-    before its first chunk."""
+    """The outgoing transfer if MOVING or LEAVING. If ARRIVING, the transfer being staged, or
+    NO_COPY before its first chunk.
+    """
     cursor: bytes = b""
-    """ARRIVING: where the next chunk begins."""
+    """If ARRIVING, the position at which the next chunk must start."""
     restarts: int = 0
-    """MOVING: how often the copy began again."""
+    """If MOVING, the number of times that the transfer was restarted."""
 
 
 ABSENT_RECORD: Final = ShardRecord()
 
 
 def owner_key(prefix: bytes, session: int) -> bytes:
-    """Of the row that says whose a session is, in the copy with this prefix."""
+    """Return the key of the row that records a session's owner in the shard copy with this
+    prefix.
+    """
     return prefix + b"u" + COUNTER.pack(session)
 
 
@@ -133,7 +139,7 @@ def encode_owner(user: str) -> bytes:
 
 
 def decode_owner(key: bytes, row: bytes) -> str:
-    """Raises RowDamaged."""
+    """Decode a session owner row. Raise `RowDamaged` if it is malformed."""
     if len(row) < 2 or row[0] != _FORMAT:
         raise RowDamaged(key, row)
     return row[1:].decode()
@@ -144,7 +150,7 @@ def record_key(shard: ShardId) -> bytes:
 
 
 def record_shard(key: bytes) -> ShardId:
-    """The shard that a key within `RECORDS` is of."""
+    """Return the shard ID encoded in a key within `RECORDS`."""
     if len(key) != _RECORD_KEY.size:
         raise RowDamaged(key, b"")
     return ShardId(_RECORD_KEY.unpack(key)[1])
@@ -156,7 +162,7 @@ def encode_record(record: ShardRecord) -> bytes:
 
 
 def decode_record(key: bytes, row: bytes) -> ShardRecord:
-    """Raises RowDamaged."""
+    """Decode a shard record. Raise `RowDamaged` if it is malformed."""
     fields = _fields(key, row, len(ShardRecord._fields))
     phase, number, taken, generation, peer, copy_id, cursor, restarts = fields
     numbers = (phase, number, taken, generation, peer, copy_id, restarts)
@@ -170,22 +176,22 @@ def decode_record(key: bytes, row: bytes) -> ShardRecord:
 
 
 def prefix_of(shard: ShardId, generation: Generation) -> bytes:
-    """What the key of every row of this copy begins with."""
+    """Return the key prefix of all rows of a shard copy."""
     return _PREFIX.pack(b"s", shard, generation)
 
 
 def changes_prefix(shard: ShardId, copy_id: CopyId) -> bytes:
-    """What the key of every change row of this copy begins with."""
+    """Return the key prefix of all change rows of a transfer."""
     return _PREFIX.pack(b"m", shard, copy_id)
 
 
 def change_key(prefix: bytes, counter: int) -> bytes:
-    """The key of a change row below its `changes_prefix`; counters are from 0."""
+    """Return the key of a change row under its `changes_prefix`. Counters start at 0."""
     return prefix + COUNTER.pack(counter)
 
 
 def change_counter(key: bytes) -> int:
-    """The counter of a change row's key."""
+    """Return the counter encoded in a change row's key."""
     if len(key) != _PREFIX.size + COUNTER.size:
         raise RowDamaged(key, b"")
     counter: int = COUNTER.unpack_from(key, _PREFIX.size)[0]
@@ -193,7 +199,9 @@ def change_counter(key: bytes) -> int:
 
 
 def copy_of(key: bytes) -> tuple[ShardId, Generation]:
-    """Shard and generation of a key within `COPIES`; shard and copy id of one within `CHANGES`."""
+    """Return the shard and generation of a key in `COPIES`, or the shard and copy ID of one in
+    `CHANGES`.
+    """
     if len(key) < _PREFIX.size:
         raise RowDamaged(key, b"")
     _, shard, generation = _PREFIX.unpack_from(key)
@@ -201,12 +209,14 @@ def copy_of(key: bytes) -> tuple[ShardId, Generation]:
 
 
 def end_of_copy(prefix: bytes) -> bytes:
-    """A key above all rows of a copy, or all of its change rows, by the prefix of either."""
+    """Return a key above all rows under the prefix of a shard copy or of its change rows."""
     return prefix + _PREFIX_END
 
 
 def after_prefix(prefix: bytes) -> bytes:
-    """The least key above every key that begins with `prefix`, which has a byte below 0xff."""
+    """Return the smallest key above all keys with `prefix`, which must contain a byte below
+    0xff.
+    """
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes([kept[-1] + 1])
 
@@ -216,14 +226,14 @@ def encode_row(version: int, value: bytes) -> bytes:
 
 
 def decode_row(key: bytes, row: bytes) -> Row:
-    """Raises RowDamaged."""
+    """Decode a data row. Raise `RowDamaged` if it is malformed."""
     if len(row) < ROW_OVERHEAD_BYTES or row[0] != _FORMAT:
         raise RowDamaged(key, row)
     return tuple.__new__(Row, (row[ROW_OVERHEAD_BYTES:], _VERSION.unpack_from(row)[1]))
 
 
 def row_version(key: bytes, row: bytes) -> int:
-    """The version alone, without a copy of the value. Raises RowDamaged."""
+    """Return a data row's version without copying its value. Raise `RowDamaged` if malformed."""
     if len(row) < ROW_OVERHEAD_BYTES or row[0] != _FORMAT:
         raise RowDamaged(key, row)
     version: int = _VERSION.unpack_from(row)[1]
@@ -235,7 +245,7 @@ def encode_versions(highest: int, highest_deleted: int, epoch_begins: int) -> by
 
 
 def decode_versions(key: bytes, row: bytes) -> tuple[int, int, int]:
-    """As `encode_versions` was given them. Raises RowDamaged."""
+    """Return the arguments of `encode_versions`. Raise `RowDamaged` if the row is malformed."""
     if len(row) != _VERSIONS.size or row[0] != _FORMAT:
         raise RowDamaged(key, row)
     _, highest, highest_deleted, epoch_begins = _VERSIONS.unpack(row)
@@ -243,21 +253,23 @@ def decode_versions(key: bytes, row: bytes) -> tuple[int, int, int]:
 
 
 def encode_config_row(config: bytes, level: int = LEVEL_MIN) -> bytes:
-    """Args:
-    level: The newest format of commands that the group's log may hold. A program that does not
-        know it refuses the row, and so runs no replica whose log it could not read.
+    """Encode the configuration row.
+
+    Args:
+        level: The newest command format that the group's log may contain. A version that does not
+            support it rejects the row, so it never runs a replica whose log it cannot read.
     """
     return bytes([level]) + config
 
 
 def decode_config_row(row: bytes) -> bytes:
-    """The encoded configuration. Raises RowDamaged."""
+    """Return the encoded configuration in a row. Raise `RowDamaged` if its level is invalid."""
     level_in(row)
     return row[1:]
 
 
 def level_in(row: bytes) -> int:
-    """The group's level, by the row of its configuration. Raises RowDamaged."""
+    """Return the feature level in the configuration row. Raise `RowDamaged` if it is invalid."""
     if not row or not LEVEL_MIN <= row[0] <= NEWEST_FORMAT:
         raise RowDamaged(CONFIG_KEY, row)
     return row[0]

@@ -1,30 +1,31 @@
-"""A shard as a group's machine holds it: its record, and what makes commands on it fast.
+"""In-memory state of one shard, and the rules for assigning key versions.
 
-What is kept here beside the record follows from the rows alone. `refresh` brings it in line with
-them whenever the record changes or the rows are loaded anew.
+Apart from the shard's record, everything in `HeldShard` is a cache derived from the rows. `refresh`
+rebuilds it whenever the record changes or the rows are reloaded.
 
-A key never has two values under one version, or `if_version` could be fooled by a version that was
-read before. While nothing is lost, each write gives its key a version above all that the key had:
+Invariant: a key never has two different values under the same version. Otherwise, an `if_version`
+check could succeed against a value that the client never read (the ABA problem). As long as no data
+is lost, each write gives its key a version above all of that key's earlier versions:
 
-- A put without `if_version` gives one more than the highest version that any key of the shard was
-  ever given. So it need not know the key's row: to look one up among millions costs as much as all
-  the rest of a put, on every replica.
-- Other writes look at the row anyhow, and give one more than it has, as those of the labs do. A key
-  that is absent begins above the highest version that any deleted key of the shard had.
+- An unconditional put uses the highest version ever issued in the shard, plus one. It therefore
+  does not read the key's row. Among millions of rows, that lookup would cost as much as the rest of
+  the put, on every replica.
+- Other writes read the row anyway and increment its version, as in the labs. An absent key starts
+  above the highest version of any key deleted from the shard.
 
-Acknowledged writes can be lost: when a group goes on from a survivor, when a shard stays with the
-group that was giving it to a lost one, when a backup is put back. Then somebody may hold a version
-that the rows do not know of. So versions come in *epochs*, and each such event begins one, numbered
-after the configuration that tells of the event. From there on every write gets a version above all
-that came before, also a write to a key that is there. Where the epoch begins is kept in the row of
-the highest versions. (Entries that the survivor's log held and that were never committed are not
-covered: the former group had given them their versions.)
+Acknowledged writes can be lost in three cases: a group is recovered from a surviving replica, a
+shard stays with its source because the destination was lost, or a backup is restored. A client may
+then hold a version that the rows do not reflect. Each such event therefore starts a new *epoch* of
+versions, numbered after the configuration that records the event. From then on, every write,
+including one to an existing key, gets a version above all versions issued before. The start of the
+epoch is stored in the row of the highest versions. Uncommitted entries in the survivor's log are
+not covered, because their versions were assigned by the original group.
 
-No group answers clients about a shard before it has come to the configuration of the shard's epoch.
-The reason: a group may be far behind the configuration that gives another group up, and begin a
-shard anew that it was waiting for. If the history then leads that shard to the lost group once
-more, what was written to it in between would be acknowledged, and be dropped there. The epoch
-travels with the rows, so a group that takes the shard over from this one waits as well.
+A group does not serve a shard until it has reached the configuration of the shard's epoch. This
+matters when a group lags far behind the configuration that abandons another group, and re-creates a
+shard that it was waiting for. If the configurations in between assign that shard to the lost group
+again, writes accepted in the meantime would be acknowledged and then dropped. The epoch migrates
+with the rows, so a group that takes over the shard waits as well.
 """
 
 from collections.abc import Collection, Iterator
@@ -60,11 +61,11 @@ from shardkv.statemachine.two_phase_commit import TransactionTable
 from shardkv.types import NO_GENERATION, CopyId, Generation
 
 GIVEN_OUT: Final = (Phase.MOVING, Phase.LEAVING)
-"""A shard in one of these has change rows."""
+"""The phases of an outgoing shard, in which it has change rows."""
 
 
 class HeldShard:
-    """A shard's record, which only the machine changes, with what makes it fast to use."""
+    """A shard's record, which only the state machine changes, and the caches derived from it."""
 
     __slots__ = (
         "batches",
@@ -95,42 +96,50 @@ class HeldShard:
         self.prefix = prefix_of(shard, record.generation)
         self.data_prefix = self.prefix + DATA
         self.versions_key = self.prefix + VERSIONS
-        self.highest = 0  # version given; this and the next as in their row while it serves, else 0
+        # The highest version issued and the highest version of a deleted key. They match their row
+        # in a serving phase, and are 0 otherwise.
+        self.highest = 0
         self.highest_deleted = 0
-        self.epoch_begins = 0  # every version given from now on is above it
-        self.epoch_number = ConfigNumber(0)  # the configuration that began the epoch
-        self.serves = False  # whether it answers clients
-        self.is_named = True  # whether the configuration knows the group (`OwnedShards.be`)
-        # The questions of the hot path. Each is several others at once: where the answer is no, the
-        # others are asked one by one.
-        self.plain = False  # for a write: it serves, is not being copied, and no key is locked
-        self.opens = False  # for a read: it serves, is named, and no key is about to change
-        self.changes: ChangeLog | None = None  # while it is on its way from here
+        self.epoch_begins = 0  # all new versions are above this
+        self.epoch_number = ConfigNumber(0)  # the configuration that started the epoch
+        self.serves = False  # whether the shard is served to clients
+        self.is_named = True  # whether the configuration names the group (`OwnedShards.be`)
+        # Fast-path flags, each of which combines several conditions. If a flag is false, the caller
+        # checks the conditions individually.
+        self.plain = False  # for writes: served, not being transferred, and no key is locked
+        self.opens = False  # for reads: served, the group is named, and no key is write-locked
+        self.changes: ChangeLog | None = None  # set while the shard is outgoing
         self.sessions = sessions
         self.batches = BatchAnswers(self.prefix)
-        self.forgotten = ExpiryCursor()  # of the names of requests
-        self.lifetimes = TtlTable(self.prefix, self.data_prefix)  # of keys that end
+        self.forgotten = ExpiryCursor()  # for idempotency records
+        self.lifetimes = TtlTable(self.prefix, self.data_prefix)
         self.history = KeyHistory(self.prefix)  # for hinted writes
-        self.unfinished = TransactionTable(self.prefix)  # of transactions over several groups
+        self.unfinished = TransactionTable(self.prefix)  # for two-phase commit
 
     def begin_copy(self) -> None:
-        """The record has a new copy id, so there are no change rows of that copy yet. They are not
-        looked for: that would mean to walk over what is left of those of older copies."""
+        """Start an empty change log for the record's new copy ID.
+
+        A new copy ID has no change rows yet. Searching for them would step over the leftovers of
+        earlier transfers.
+        """
         prefix = changes_prefix(self.id, self.record.copy_id)
         self.changes = ChangeLog(prefix, len(self.prefix))
 
     def _stored_versions(self, rows: Reader) -> tuple[int, int, int]:
-        """What the row of the highest versions says: the highest given, the highest of any deleted
-        key, and where the epoch begins. There is no such row before the first write, nor in a copy
-        that is half here."""
+        """Read the highest issued version, the highest deleted version and the start of the epoch.
+
+        All three are 0 if the row is missing, as it is before the first write and may be in a
+        partially transferred copy.
+        """
         row = rows.get(self.versions_key)
         return (0, 0, 0) if row is None else decode_versions(self.versions_key, row)
 
     def check(self, rows: Reader) -> None:
-        """Check that the row of the highest versions was not lost: versions would begin again at 1.
+        """Check that the row of the highest versions was not lost, which would restart versions at
+        1.
 
         Raises:
-            RowDamaged: there are keys, and no such row.
+            RowDamaged: The shard has keys but no such row.
         """
         if self.record.phase in SERVES and not self.highest:
             keys = rows.range(self.data_prefix, after_prefix(self.data_prefix))
@@ -138,21 +147,23 @@ class HeldShard:
                 raise RowDamaged(self.versions_key, b"")
 
     def begin_epoch(self, begins: int, rows: Rows) -> None:
-        """Let versions be above `begins` from here on. Only the row is written;
-        `refresh` follows."""
+        """Make all future versions exceed `begins`.
+
+        This only writes the row, so the caller must call `refresh` afterward.
+        """
         highest, highest_deleted, before = self._stored_versions(rows)
         begins = max(begins, before)
         figures = max(begins, highest), max(begins, highest_deleted), begins
         rows.put(self.versions_key, encode_versions(*figures))
 
     def give(self, version: int, rows: Rows) -> None:
-        """Note that a key is given this version."""
+        """Record that `version` was issued to a key."""
         if version > self.highest:
             self.highest = version
             self.store_versions(rows)
 
     def delete(self, version: int, rows: Rows) -> None:
-        """Note that a key of this version is deleted."""
+        """Record that a key with `version` was deleted."""
         if version > self.highest_deleted:
             self.highest_deleted = version
             self.store_versions(rows)
@@ -178,10 +189,10 @@ class HeldShard:
         rows.put(self.versions_key, row)
 
     def come_to(self, number: ConfigNumber) -> bool:
-        """Note that the group has come to configuration `number`.
+        """Update `serves` now that the group has reached configuration `number`.
 
         Returns:
-            Whether the shard is served from here on, and was not before.
+            Whether the shard has just started being served.
         """
         before = self.serves
         self.serves = self.record.phase in SERVES and number >= self.epoch_number
@@ -189,15 +200,15 @@ class HeldShard:
         return self.serves and not before
 
     def note(self) -> None:
-        """Bring the questions of the hot path in line with what they are made of."""
+        """Recompute the fast-path flags."""
         self.plain = self.serves and self.changes is None and not self.unfinished.parts
         self.opens = self.serves and self.is_named and not self.unfinished.written
 
     def refresh(self, rows: Reader, number: ConfigNumber) -> bool:
-        """Bring all that is derived in line with the rows, in a group at configuration `number`.
+        """Rebuild all derived state from the rows, for a group at configuration `number`.
 
         Returns:
-            As `come_to`: the shard came in, or was loaded.
+            Whether the shard has just started being served, because it arrived or was loaded.
         """
         record = self.record
         self.sessions.forget()
@@ -206,7 +217,7 @@ class HeldShard:
         assert (record.generation == NO_GENERATION) == (record.phase is Phase.ABSENT), record
         stored, serves = self._stored_versions(rows), record.phase in SERVES
         self.highest, self.highest_deleted, self.epoch_begins = stored if serves else (0, 0, 0)
-        self.epoch_number = config_of(stored[2])  # also of a frozen shard: its answers tell it
+        self.epoch_number = config_of(stored[2])  # responses for a frozen shard report it too
         came = self.come_to(number)
         if serves and not self.lifetimes.are_loaded:
             self.lifetimes.load(rows)
@@ -226,14 +237,14 @@ class HeldShard:
 
 
 def prefixes(shard: ShardId, record: ShardRecord) -> tuple[bytes, ...]:
-    """The prefixes of all rows that a record keeps alive."""
+    """Return the prefixes of all rows that a record references. Any other rows are garbage."""
     rows = () if record.generation == NO_GENERATION else (prefix_of(shard, record.generation),)
     changes = (changes_prefix(shard, record.copy_id),) if record.phase in GIVEN_OUT else ()
     return rows + changes
 
 
 def find_dead(rows: Reader, alive: Collection[bytes]) -> Iterator[bytes]:
-    """Prefixes that have rows and are not `alive`; one seek each, not a scan."""
+    """Yield the prefixes that have rows but are not in `alive`, using one seek per prefix."""
     for cursor, end in (CHANGES, COPIES):
         while (found := next(iter(rows.range(cursor, end)), None)) is not None:
             shard, number = copy_of(found[0])

@@ -1,20 +1,20 @@
-"""The store's state machine: applies one group's log, command by command (pure).
+"""The key/value state machine, which applies one group's Raft log.
 
-`StoreMachine` decides in log order, on every replica alike, from nothing but the command and the
-rows. A refusal is a value, never an exception; what cannot be judged (a command of a newer format,
-a damaged row) raises, and the replica stops rather than guess.
+`StoreMachine` is deterministic: each result depends only on the command and the rows, so it is the
+same on every replica. A rejection is returned as a value, never raised. The machine raises only
+when it cannot determine the result, as with a command in a newer format or a damaged row. The
+replica then stops instead of diverging.
 
-Which shards it answers for, and how they come and go, is for the `OwnedShards` below it. Why
-transactions are right is in `transactions.py` within one group, and in `two_phase_commit.py` over
-several.
+The base class `OwnedShards` handles shard ownership and migration. The correctness arguments for
+transactions are in `transactions.py` (one group) and `two_phase_commit.py` (several groups).
 
-**Keys that end by themselves.** `ttl.py` has the rows, and why each key ends in time and none
-too early. Here is what the log says: the time (`At`, around a command that gives keys a ttl or
-renews them), that due keys end (`Expire`), and that some shall live on (`Prolong`).
+**TTLs.** `ttl.py` defines the rows and explains why every key expires, but never early. Three
+commands drive expiry: `At` wraps a command that sets or renews TTLs and carries the current time,
+`Expire` deletes the keys that are due, and `Prolong` renews or changes TTLs.
 
-The time of a shard that is not served here is left alone: it is on its way elsewhere with the rest
-of the rows, and must not change any more (S4). So a command that is applied after the freeze says
-nothing, and is refused by its own rule.
+The clock of a shard that is not served here is never updated, because it migrates with the other
+rows and must not change after the freeze (S4). An `At` that is applied after the freeze therefore
+leaves the clock alone, and the wrapped command is rejected by its own ownership check.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -102,8 +102,8 @@ from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, Row, SessionId, Ve
 
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
 _TAKEN: Final = Answer(Code.TAKEN)
-_new: Final = tuple.__new__  # half of what a NamedTuple's own constructor takes
-# What every write asks for: to look a member up in its enum takes 60 ns.
+_new: Final = tuple.__new__  # half the cost of a NamedTuple's constructor
+# Every write needs these, and looking up an enum member takes 60 ns.
 _OK: Final = Code.OK
 _DELETE: Final = Op.DELETE
 _APPEND: Final = Op.APPEND
@@ -111,32 +111,41 @@ _PUT: Final = Op.PUT
 _FRESH: Final = Verdict.FRESH
 _NAMES_FULL: Final = Code.NAMES_FULL
 LAZY_DIGEST_BYTES_MAX: Final = 512
-"""A command of more bytes is known to its session by its digest from the beginning, so that what
-sessions remember is short."""
+"""Maximum size of a command whose digest is computed lazily.
+
+A session identifies a larger command by its digest from the start, which bounds the session's
+memory.
+"""
 _Several: TypeAlias = Batch | Commit | Prepare | Prolong
 FILES_LEVEL: Final = 3
-"""From here on no replica runs a program that would add to the head of a file."""
+"""From this feature level on, every replica rejects an append to the head of a file."""
 _Puts: TypeAlias = tuple[BatchWrite, ...]
 LATE_BIRTH_LEVEL: Final = 4
-"""From here on the ttl of a key that a part writes begins when the part is finished. Before that it
-began with the `Prepare`, and replicas of one group must agree."""
+"""From this feature level on, the TTL of a prepared write starts at `Finish` instead of `Prepare`.
+
+The level selects the behavior because all replicas of a group must agree.
+"""
 TimedCommand: TypeAlias = Commit | Prepare | Prolong | Finish
-"""What may come with the time."""
+"""The commands that `At` may wrap."""
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class StoreMachine(OwnedShards):
-    """One group's shards, as its log makes them, and what clients read and write in them.
+    """The state machine of one group: its shards, and the client reads and writes on them.
 
     Args:
-        names_max: How many named requests a shard knows. The rest is as in `OwnedShards`.
+        names_max: The maximum number of idempotency keys per shard. See `OwnedShards` for the other
+            arguments.
     """
 
     _decode = staticmethod(decode)
-    """The simulator, where all replicas of a group are in one process, reads each command once."""
+    """A hook for the simulator, which decodes each command once for all replicas in its process."""
     parts_made = 0
-    """How many parts were kept here since the process began. While it and the leader stay as they
-    are, no transaction over several groups begins (`backup/create.py`)."""
+    """The number of transaction parts prepared here since the process started.
+
+    While this counter and the leader are unchanged, no cross-group transaction has started in this
+    group (`backup/create.py`).
+    """
 
     def __init__(
         self,
@@ -150,13 +159,14 @@ class StoreMachine(OwnedShards):
         super().__init__(gid, nshards, window=window, sessions_max=sessions_max)
         self._names_max = names_max
 
-    # Reads: the caller has made sure that what is applied here is new enough
+    # Reads. The caller must ensure that the applied state is recent enough.
 
     def get(self, rows: Reader, shard: ShardId, key: bytes) -> Row | Answer:
-        """The key's value and version (`ABSENT` if it has none), or why this group cannot say.
+        """Return the key's value and version, `ABSENT`, or the reason that this group cannot
+        respond.
 
-        The phase is checked when the row is read: a read that was let in before the freeze and is
-        served after it must not see a state that another group may have overtaken (S1).
+        Ownership is checked at the moment the row is read. A read that was admitted before the
+        freeze and runs after it must not see state that the new owner may have overwritten (S1).
         """
         held = self._shards[shard]
         if not held.opens:
@@ -169,7 +179,7 @@ class StoreMachine(OwnedShards):
         return ABSENT if row is None else decode_row(row_key, row)
 
     def applied_row(self, rows: Reader, shard: ShardId, key: bytes) -> Row | None:
-        """As `get`, but ignore locks. Return None if the shard is not served here."""
+        """Like `get`, but ignore locks. Return None if the shard is not served here."""
         held = self._shards[shard]
         if not self._answers_about(held):
             return None
@@ -191,7 +201,7 @@ class StoreMachine(OwnedShards):
         return last_delete if is_locked else held.highest_deleted, last_delete
 
     def untracked(self, prefixes: Sequence[bytes]) -> Iterator[tuple[ShardId, list[bytes]]]:
-        """Yield each shard served here that does not track all of these prefixes, and which."""
+        """Yield each served shard that does not track all of `prefixes`, with the missing ones."""
         for held in self._shards:
             missing = [prefix for prefix in prefixes if not held.history.tracks(prefix)]
             if missing and held.serves:
@@ -200,15 +210,18 @@ class StoreMachine(OwnedShards):
     def spans(
         self, shards: Sequence[ShardId], afters: Sequence[bytes | None], prefix: bytes
     ) -> list[Range | Answer]:
-        """Where the rows of each shard lie whose keys begin with `prefix` and follow what `afters`
-        says of it; or why this group cannot say. To be read before the next await, as `get`'s row
-        is. The client's key follows the first `DATA_KEY_BYTES` of a row's.
+        """Return the row range of each shard's keys that start with `prefix` and follow its entry
+        in `afters`.
+
+        A shard that is not served yields a rejection instead. The caller must read the ranges
+        before its next `await`, for the reason given in `get`. The client's key starts at offset
+        `DATA_KEY_BYTES` of a row key.
         """
         end = after_prefix(DATA + prefix)
         found: list[Range | Answer] = []
         last, begin = None, prefix
         for shard, after in zip(shards, afters, strict=True):
-            if after != last:  # seldom: a list begins everywhere after one key
+            if after != last:  # rare: a listing usually resumes after the same key in all shards
                 last, begin = after, prefix if after is None else max(prefix, after + b"\0")
             held = self._shards[shard]
             if not self._answers_about(held):
@@ -221,23 +234,26 @@ class StoreMachine(OwnedShards):
     def survey(
         self, rows: Reader, shard: ShardId, after: int = 0, seen: int = 0
     ) -> Iterator[tuple[int, int]]:
-        """Each session of a shard served here, from the one after `after` on, with the highest
-        sequence that it has used.
+        """Yield each session with an ID above `after`, along with its highest sequence number.
 
-        A session that shows the same figure after the expiry time was idle for it; the leader then
-        proposes `ExpireSessions` with that figure. Nothing for a shard that is not served.
+        A session that shows the same sequence number after the idle timeout was idle throughout,
+        and the leader then proposes `ExpireSessions` with that number. Yields nothing if the shard
+        is not served here.
         """
         held = self._shards[shard]
         if self._answers_about(held):
             yield from held.sessions.survey(rows, after, seen)
 
     def digests(self, rows: Reader, shard: ShardId, session: int) -> tuple[bytes, ...]:
-        """By what the commands are known whose answers a session of a shard still has."""
+        """Return the digests of the commands whose results a session still holds."""
         return self._shards[shard].sessions.digests(rows, session)
 
     def owner(self, rows: Reader, shard: ShardId, session: int) -> str | None:
-        """The limited user who opened a session; "": none did, or it is gone. None: the shard is
-        not served here."""
+        """Return the restricted user who opened a session.
+
+        The result is "" if the session has no owner or does not exist, and None if the shard is not
+        served here.
+        """
         held = self._shards[shard]
         if not self._answers_about(held):
             return None
@@ -246,35 +262,36 @@ class StoreMachine(OwnedShards):
         return "" if row is None else decode_owner(key, row)
 
     def names(self, rows: Reader, shard: ShardId) -> IdempotencyStats | None:
-        """How old a shard served here is, and how many named requests it knows; else None."""
+        """Return a shard's age and idempotency record count, or None if it is not served here."""
         held = self._shards[shard]
         return idempotency_stats(rows, held.prefix) if self._answers_about(held) else None
 
     def has_old_names(self, rows: Reader, shard: ShardId, age: int) -> bool:
-        """Whether a shard of this age that is served here knows names which it may forget."""
+        """Return whether a served shard has idempotency records that have expired at `age`."""
         held = self._shards[shard]
         return (
             next(expired_idempotency_keys(rows, held.prefix, age, held.forgotten), None) is not None
         )
 
-    # Apply
+    # Applying commands
 
     def apply(self, index: Index, command: bytes | Command, rows: Rows) -> Answer:
-        """Apply one command of the entry at `index`; `rows` show all that came before it.
+        """Apply one command of the entry at `index`. `rows` must reflect all earlier commands.
 
-        A leader has read what it lets in, and gives that here; the bytes of a command read the same
-        on every replica.
+        The leader passes the command that it decoded during admission. Other replicas pass bytes,
+        which decode to the same command.
 
         Raises:
-            StopReplica: A command or configuration of a newer format or kind, or what this node
-                may only judge by itself (`_counts_as`).
-            RowDamaged, SessionRowDamaged, IllegalTransition: a broken invariant; the replica stops.
+            StopReplica: The command or configuration has a newer format or kind, or the result
+                would depend on this node's own settings (`_counts_as`).
+            RowDamaged, SessionRowDamaged, IllegalTransition: An invariant is violated, and the
+                replica must stop.
         """
         if isinstance(command, bytes):
             try:
                 decoded = self._decode(command)
             except InvalidArgument:
-                # No leader lets it in, and none ever did: so replicas of all versions agree.
+                # No leader of any version admits this command, so all replicas agree.
                 return _BAD_COMMAND
         else:
             decoded = command
@@ -337,13 +354,13 @@ class StoreMachine(OwnedShards):
             case Drop():
                 return self._drop(held, decoded, rows)
 
-    # Commands of clients
+    # Client commands
 
     def _mutate(self, command: Mutation, rows: Rows) -> Answer:
-        """Once, whatever happens (C3): a number that was answered before gets that answer (C5).
+        """Apply a write at most once (C3). A retry gets the recorded result (C5).
 
-        A shard that is not served here touches neither rows nor session: the same request is
-        still fresh where the shard is, because the session goes there too.
+        If the shard is not served here, neither the rows nor the session change. The session
+        migrates with the shard, so the new owner treats the retry as a new command.
         """
         if command.shard >= self.nshards:
             return _BAD_COMMAND
@@ -360,14 +377,14 @@ class StoreMachine(OwnedShards):
         outcome = held.sessions.check(rows, session, seq, floor, known_by)
         if outcome is _FRESH:
             if locked:
-                return LOCKED  # for the session it is still fresh
+                return LOCKED  # not recorded, so a retry is evaluated again
             answer = (
                 self._write(held, op, key, value, if_version, rows)
                 if once is None
                 else self._write_once(held, command, once, rows)
             )
             if answer.code is _NAMES_FULL:
-                return answer  # as of a full table: the session knows nothing of it
+                return answer  # not recorded either
             if op is _DELETE and once is None and answer.code is _OK and held.history.tracks(key):
                 answer = Answer(_OK, (0, held.highest_deleted))  # the base of a later hinted write
             held.sessions.record(rows, session, seq, floor, known_by, answer)
@@ -439,7 +456,7 @@ class StoreMachine(OwnedShards):
         return DONE
 
     def _mutate_all(self, held: HeldShard, batch: Batch, rows: Rows) -> Answer:
-        """As `_mutate`, all writes of a batch or none (`batches.py`)."""
+        """Apply a batch atomically and at most once, like `_mutate`. See `batches.py`."""
         if not held.serves:
             return self._elsewhere(held)
         rows = self._noting(held, rows)
@@ -473,7 +490,7 @@ class StoreMachine(OwnedShards):
         return Answer(Code.OK, (session,))
 
     def _open_session_for(self, held: HeldShard, command: OpenSessionFor, rows: Rows) -> Answer:
-        """The owner's row comes and goes with the session's, and moves with it."""
+        """Open a session with an owner row, which migrates and is deleted with the session."""
         answer = self._open_session(held, rows)
         if answer.code is _OK:
             key = owner_key(held.prefix, answer.facts[0])
@@ -481,7 +498,9 @@ class StoreMachine(OwnedShards):
         return answer
 
     def _expire_sessions(self, held: HeldShard, command: ExpireSessions, rows: Rows) -> Answer:
-        """Never on a frozen shard: its table is on its way elsewhere (S4)."""
+        """Delete idle sessions, unless the shard is frozen and its sessions must not change
+        (S4).
+        """
         if not held.serves:
             return self._elsewhere(held)
         rows = self._noting(held, rows)
@@ -495,18 +514,20 @@ class StoreMachine(OwnedShards):
         return Answer(Code.OK, (dropped,))
 
     def _pass_time(self, held: HeldShard, command: PassTime, rows: Rows) -> Answer:
-        """Never on a frozen shard, as above."""
+        """Advance the shard's age, unless the shard is frozen (S4)."""
         if not held.serves:
             return self._elsewhere(held)
         noting = self._noting(held, rows)
         IdempotencyTable(noting, held.prefix, forgotten=held.forgotten).pass_time(command.ms)
         return DONE
 
-    # What a write does to the rows of its shard, and how its answer is remembered
+    # Executing writes and recording their results
 
     def _write_all(self, held: HeldShard, writes: tuple[BatchWrite, ...], rows: Rows) -> Answer:
-        """Do them in order, on rows of their own that `rows` get when all are done; a refusal says
-        which was refused, and leaves nothing behind."""
+        """Run the writes in order on an overlay, and apply the overlay to `rows` if all succeed.
+
+        A rejection has no side effects and includes the position of the failed write.
+        """
         unseen = Overlay(rows)
         highest, highest_deleted = held.highest, held.highest_deleted
         versions: list[int] = []
@@ -529,12 +550,12 @@ class StoreMachine(OwnedShards):
         rows: Rows,
         stamp: Stamp = NO_STAMP,
     ) -> Answer:
-        """Do it, or refuse it for good. Either answer is recorded.
+        """Execute one write or reject it permanently. The caller records either result.
 
-        No version that some client read once is ever another value's: see `shard.py`.
+        A version that a client has read is never reused for another value; see `shard.py`.
         """
         name, key = key, held.data_prefix + key
-        if op is _PUT and if_version is None:  # whatever is there: it is not even looked up
+        if op is _PUT and if_version is None:  # a blind write, which needs no lookup
             version = held.highest + 1
             held.give(version, rows)
             rows.put(key, encode_row(version, value))
@@ -551,7 +572,7 @@ class StoreMachine(OwnedShards):
             return Answer(_OK, (0,))
         if op is _APPEND and row is not None:
             if row.startswith(HEAD, ROW_OVERHEAD_BYTES) and self.level >= FILES_LEVEL:
-                return Answer(Code.VALUE_TOO_LONG, (INTEGER_MAX,))  # the file would be lost
+                return Answer(Code.VALUE_TOO_LONG, (INTEGER_MAX,))  # it would corrupt the file
             length = len(row) - ROW_OVERHEAD_BYTES + len(value)
             if length > VALUE_BYTES_MAX:
                 return Answer(Code.VALUE_TOO_LONG, (length,))
@@ -565,8 +586,7 @@ class StoreMachine(OwnedShards):
         return _new(Answer, (_OK, (version,)))
 
     def _put_all(self, held: HeldShard, writes: Sequence[BatchWrite], rows: Rows) -> list[int]:
-        """Put them one after the other, as `_write` does where nothing is compared; returns the
-        versions."""
+        """Execute unconditional puts in order, as `_write` would, and return their versions."""
         given = held.highest
         versions: list[int] = []
         for _, key, value, _, _ in writes:
@@ -577,7 +597,11 @@ class StoreMachine(OwnedShards):
         return versions
 
     def _add(self, held: HeldShard, addition: Addition, rows: Rows) -> Answer:
-        """The answer's facts: the version, the size of the sum, and 1 if it is negative."""
+        """Add to an integer value.
+
+        The result's facts are the new version, the absolute value of the sum, and 1 if the sum is
+        negative (otherwise 0).
+        """
         key, number, if_version, _ = addition
         row_key = held.data_prefix + key
         data = rows.get(row_key)
@@ -599,10 +623,11 @@ class StoreMachine(OwnedShards):
         rows: Rows,
         do: Callable[[], Answer],
     ) -> Answer:
-        """Do it, unless the request of this name was answered before (`idempotency.py`).
+        """Call `do` unless a result is already recorded under the idempotency key
+        (`idempotency.py`).
 
         Args:
-            digest: What the request is known by.
+            digest: The digest that identifies the request.
         """
         names = IdempotencyTable(rows, held.prefix, self._names_max, held.forgotten)
         known = names.recall(once, digest)
@@ -619,10 +644,10 @@ class StoreMachine(OwnedShards):
     def _record_many(
         self, held: HeldShard, command: _Several, known_by: KnownBy, answer: Answer, rows: Rows
     ) -> None:
-        """Record an answer that may have more facts than a session's row has room for.
+        """Record a result that may have more facts than fit into the session's row.
 
         Args:
-            known_by: The command's digest, or what makes it, should anybody ask.
+            known_by: The command's digest, or an object that computes it on demand.
         """
         session, seq, floor = command.session, command.seq, command.floor
         if answer.code is Code.OK:
@@ -633,7 +658,7 @@ class StoreMachine(OwnedShards):
     def _repeated(
         self, held: HeldShard, command: _Several, outcome: Recorded, rows: Rows
     ) -> Answer:
-        """What the command was answered when it was applied first."""
+        """Return the result that the command had when it was first applied."""
         held.sessions.acknowledge(rows, command.session, command.floor)
         answer = decode_answer(outcome.answer)
         if answer.code is Code.OK:
@@ -642,7 +667,7 @@ class StoreMachine(OwnedShards):
         return answer
 
     def _noting(self, held: HeldShard, rows: Rows) -> Rows:
-        """`rows`, with what changes in a shard that is being copied noted (safeguard H01)."""
+        """Return `rows`, with change tracking if the shard is being transferred (safeguard H01)."""
         return rows if held.changes is None else held.changes.noting(rows, self._index)
 
     def _verdict(self, verdict: Verdict) -> Answer:
@@ -658,39 +683,45 @@ class StoreMachine(OwnedShards):
             case Verdict.FRESH:
                 raise AssertionError("a fresh command must be applied, not rejected")
 
-    # What is left to do: for the leader
+    # Unfinished transactions, for the leader
 
     def parts(self) -> Iterator[tuple[ShardId, TransactionId, int]]:
-        """The parts that shards served here keep until somebody finishes them: of which shard, of
-        which transaction, and the floor of its client's session in the home."""
+        """Yield the unfinished prepared parts in the served shards.
+
+        Each item is the shard, the transaction ID, and the floor of the client's session in the
+        home shard.
+        """
         for held in self._shards:
             if held.unfinished.parts and held.serves:
                 for id_, home_floor in held.unfinished.parts.items():
                     yield held.id, id_, home_floor
 
     def outcomes(self) -> Iterator[tuple[TransactionId, tuple[ShardId, ...]]]:
-        """The transactions that were done by shards served here, each with the other shards that
-        may still have a part of it."""
+        """Yield the commit records in the served shards, each with the participants that may be
+        unfinished.
+        """
         for held in self._shards:
             if held.unfinished.outcomes and held.serves:
                 yield from held.unfinished.outcomes.items()
 
     def locked_keys(self, shard: ShardId) -> tuple[bytes, ...]:
-        """The keys of a shard that transactions are about to write; for people."""
+        """Return the shard's write-locked keys, for diagnostics."""
         return tuple(self._shards[shard].unfinished.written)
 
     def starts_ttls(self, command: Finish) -> bool:
-        """Whether the time has to be said with a command: a part that it finishes gives keys a
-        ttl."""
+        """Return whether a `Finish` must carry the time, because its prepared part sets a TTL."""
         if self.level < LATE_BIRTH_LEVEL or not command.done or command.shard >= self.nshards:
             return False
         return command.id in self._shards[command.shard].unfinished.ending
 
-    # For the door
+    # Admission checks
 
     def is_free(self, command: Mutation | Batch | Commit) -> bool:
-        """Whether no lock stands in the way of a command, or the command has to be told so in the
-        log: its client holds locks itself."""
+        """Return whether a command may be proposed as far as locks are concerned.
+
+        That is the case if it conflicts with no lock, or if its client holds locks itself, in which
+        case the rejection must go through the log.
+        """
         if isinstance(command, Mutation):
             return not self._shards[command.shard].unfinished.locks(command.key)
         if isinstance(command, Batch):
@@ -698,7 +729,9 @@ class StoreMachine(OwnedShards):
         return bool(command.others) or not self._excludes(command.parts)
 
     def is_fresh(self, rows: Reader, command: Mutation | Batch | Commit) -> bool:
-        """Whether a command was never answered; if it was, it gets that answer from the log."""
+        """Return whether a command is new to its session. A retry must get its result through the
+        log.
+        """
         sessions = self._shards[command.shard].sessions
         digest = command.digest
         verdict = sessions.check(rows, command.session, command.seq, command.floor, digest)
@@ -711,13 +744,15 @@ class StoreMachine(OwnedShards):
                 return True
         return False
 
-    # For lists
+    # Listing
 
     def first_locked(
         self, shards: Sequence[ShardId], spans: Sequence[Range]
     ) -> tuple[bytes, int] | None:
-        """The least key that a transaction is about to write, of all spans of these shards' rows,
-        one a shard; and the place of its span."""
+        """Return the smallest write-locked key in `spans` and the position of its span, or None.
+
+        `spans` has one row range for each of `shards`.
+        """
         found = []
         for at, shard in enumerate(shards):
             held = self._shards[shard]
@@ -727,10 +762,12 @@ class StoreMachine(OwnedShards):
                 found += [(key, at) for key in keys]
         return min(found, default=None)
 
-    # The home
+    # Two-phase commit: the home shard (coordinator)
 
     def _commit(self, home: HeldShard, command: Commit, rows: Rows) -> Answer:
-        """Done whole and once, or not at all."""
+        """Apply a transaction atomically and at most once, and record the decision for its
+        participants.
+        """
         if self.level < two_phase_codec.FORMAT and self.level < commit_format(command):
             return Answer(Code.TOO_EARLY, (self.level,))
         if not home.serves:
@@ -738,7 +775,7 @@ class StoreMachine(OwnedShards):
         noting = self._noting(home, rows)
         known_by, others = command.id, command.others
         if others and others[-1] >= self.nshards:
-            return Answer(Code.BAD_COMMAND)  # nobody could finish it, nor ever forget it
+            return Answer(Code.BAD_COMMAND)  # it could never be finished or forgotten
         outcome = home.sessions.check(noting, command.session, command.seq, command.floor, known_by)
         if isinstance(outcome, Recorded):
             return self._repeated(home, command, outcome, noting)
@@ -767,8 +804,10 @@ class StoreMachine(OwnedShards):
         return answer
 
     def _may_be_forgotten(self, held: HeldShard, session: SessionId, rows: Rows) -> bool:
-        """Whether the shard may have lost what it answered this session (`two_phase_commit.py`,
-        6)."""
+        """Return whether a recovery may have lost results recorded for this session.
+
+        See property 6 in `two_phase_commit.py`.
+        """
         return held.sessions.opened_since(rows, session) >= SESSIONS_SKIPPED
 
     def _transact_once(self, home: HeldShard, command: Commit, rows: Rows) -> Answer:
@@ -782,7 +821,9 @@ class StoreMachine(OwnedShards):
         )
 
     def _transact(self, parts: tuple[Part, ...], rows: Rows) -> Answer:
-        """Check everything, then write everything; or refuse it for good, and leave no trace."""
+        """Evaluate all checks and then apply all writes, or reject permanently without side
+        effects.
+        """
         before = 0
         for shard, checks, _ in parts:
             if checks:
@@ -791,7 +832,7 @@ class StoreMachine(OwnedShards):
                 if untrue is not None:
                     return Answer(Code.CHECK_FAILED, (before + untrue[0], untrue[1]))
                 before += len(checks)
-        if self._are_mere_puts(parts):  # nothing more can be refused, so it is done at once
+        if self._are_mere_puts(parts):  # nothing else can fail, so no overlay is needed
             versions: list[int] = []
             for shard, _, writes in parts:
                 versions += self._put_all(self._shards[shard], cast(_Puts, writes), rows)
@@ -821,8 +862,12 @@ class StoreMachine(OwnedShards):
         return Answer(Code.OK, tuple(facts))
 
     def _are_mere_puts(self, parts: tuple[Part, ...]) -> bool:
-        """Whether it only puts, on no further condition, into shards that are not copied. (While
-        one is copied each row is noted once for a transaction, however often it writes it.)"""
+        """Return whether all writes are unconditional puts to shards that are not being
+        transferred.
+
+        During a transfer, the overlay ensures that each row is tracked once per transaction,
+        however often the transaction writes it.
+        """
         for shard, _, writes in parts:
             if self._shards[shard].changes is not None or not _are_puts(writes):
                 return False
@@ -834,8 +879,12 @@ class StoreMachine(OwnedShards):
         return self._write(held, *write[:4], tried)
 
     def _settle(self, home: HeldShard, command: Settle, rows: Rows) -> Answer:
-        """OK with 1: it was done; with 0: it was not, and never will be. GONE: the number is
-        forgotten, so it is not done now, and a part that still waits was never to be."""
+        """Return a transaction's outcome, and abort the transaction if it is still undecided.
+
+        OK with 1 means committed. OK with 0 means aborted, and no later `Commit` can change that.
+        GONE means that the session no longer knows the sequence number: the transaction cannot
+        commit now, and if a part is still prepared, it never did.
+        """
         if self.level < two_phase_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not home.serves:
@@ -849,7 +898,7 @@ class StoreMachine(OwnedShards):
         if isinstance(outcome, Recorded):
             return Answer(_OK, (int(decode_answer(outcome.answer).code is _OK),))
         if outcome is Verdict.OVER_WINDOW:
-            return self._verdict(outcome)  # never of a part's: `_prepare` refused that
+            return self._verdict(outcome)  # unreachable for a prepared part; see `_prepare`
         if outcome is not Verdict.FRESH or self._may_be_forgotten(home, session, rows):
             return Answer(Code.GONE)
         home.sessions.record(rows, session, seq, floor, known_by, Answer(Code.SETTLED))
@@ -865,15 +914,15 @@ class StoreMachine(OwnedShards):
             home.unfinished.forget(rows, id_)
         return DONE
 
-    # The other shards
+    # Two-phase commit: the participants
 
     def _prepare(self, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
-        """Check and lock the keys, and keep what will be written; or refuse it for good."""
+        """Check and lock the keys and store the pending writes, or reject the part permanently."""
         if self.level < two_phase_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         id_ = command.id
         if id_.home >= self.nshards or id_.seq >= command.home_floor + self._window:
-            return Answer(Code.BAD_COMMAND)  # nobody could settle it
+            return Answer(Code.BAD_COMMAND)  # the home shard could never resolve it
         if not held.serves:
             return self._elsewhere(held)
         rows = self._noting(held, rows)
@@ -890,7 +939,9 @@ class StoreMachine(OwnedShards):
         return answer
 
     def _keep(self, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
-        """Facts as of a `Commit`'s."""
+        """Validate and store a prepared part. The result has the same facts as that of a
+        `Commit`.
+        """
         unfinished, writes = held.unfinished, command.writes
         if (
             command.id in unfinished.parts
@@ -904,7 +955,7 @@ class StoreMachine(OwnedShards):
         highest = held.highest, held.highest_deleted
         facts: list[int] = []
         kept: list[PreparedWrite] = []
-        if _are_puts(writes):  # nothing of it can be refused, so it need not be tried
+        if _are_puts(writes):  # these cannot fail, so no trial run is needed
             for put in cast(_Puts, writes):
                 held.highest += 1
                 facts.append(held.highest)
@@ -927,7 +978,7 @@ class StoreMachine(OwnedShards):
         return Answer(Code.OK, tuple(facts))
 
     def _finish(self, held: HeldShard, command: Finish, rows: Rows) -> Answer:
-        """Do the part of a transaction, or drop it; nothing happens where there is none."""
+        """Commit or abort a prepared part. Do nothing if the part does not exist."""
         if self.level < two_phase_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
@@ -941,17 +992,17 @@ class StoreMachine(OwnedShards):
                 _do(held, write, rows, late=late)
         return DONE
 
-    # Keys that end by themselves
+    # Key expiry
 
     def lifetimes(self, shard: ShardId) -> TtlTable | None:
-        """Of the keys of a shard that is served here; else None."""
+        """Return the shard's TTL table, or None if the shard is not served here."""
         held = self._shards[shard]
         return held.lifetimes if held.serves else None
 
     def row_with_ttl(
         self, rows: Reader, shard: ShardId, key: bytes
     ) -> tuple[Row, TtlEntry | None] | Answer:
-        """The key's row, and its life if it has one; or why this group cannot say. As `get`."""
+        """Like `get`, but return the row together with its TTL entry, if it has one."""
         held = self._shards[shard]
         if not self._answers_about(held):
             return self._elsewhere(held)
@@ -965,10 +1016,10 @@ class StoreMachine(OwnedShards):
         return row, held.lifetimes.of(rows, key, row.version)
 
     def _hear(self, at: At, rows: Rows) -> TimedCommand | Answer:
-        """The leader says what time it is in some shards, and brings a command for them.
+        """Set the shard clocks to the times that the leader put into an `At` command.
 
         Returns:
-            The command, which is still to be done; or why nothing is.
+            The wrapped command, which the caller must still apply, or a rejection.
         """
         if self.level < FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
@@ -990,14 +1041,14 @@ class StoreMachine(OwnedShards):
         return command
 
     def _say(self, held: HeldShard, time: int, wall: int, rows: Rows) -> Rows:
-        """Returns the rows as they are to be changed."""
+        """Advance the shard's clock, and return the view of `rows` to use for further changes."""
         noting = self._noting(held, rows)
         held.lifetimes.say(noting, time, wall)
         self.said[held.id] = None
         return noting
 
     def _expire(self, held: HeldShard, command: Expire, rows: Rows) -> Answer:
-        """The answer's fact is how many keys ended."""
+        """Delete expired keys. The result's only fact is the number of keys deleted."""
         if self.level < FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
@@ -1015,7 +1066,10 @@ class StoreMachine(OwnedShards):
         return Answer(Code.OK, (ended,))
 
     def _prolong(self, held: HeldShard, command: Prolong, rows: Rows) -> Answer:
-        """The answer's facts are the places of those keys that are gone, or were written since."""
+        """Renew or change TTLs.
+
+        The result's facts are the positions of the keys that are absent or were overwritten.
+        """
         if self.level < FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
@@ -1024,7 +1078,7 @@ class StoreMachine(OwnedShards):
         if not command.ttls:
             renewed = [lives.renew(noting, key, version) for key, version in command.keys]
             if self._are_to_come(held, command, rows):
-                return LOCKED  # the others live on all the same
+                return LOCKED  # the other keys were renewed anyway
             return Answer(Code.OK, tuple([at for at, done in enumerate(renewed) if not done]))
         digest = command.digest
         outcome = held.sessions.check(noting, command.session, command.seq, command.floor, digest)
@@ -1047,8 +1101,11 @@ class StoreMachine(OwnedShards):
         return answer
 
     def _are_to_come(self, held: HeldShard, command: Prolong, rows: Reader) -> bool:
-        """Whether a key is not as it is named, and a transaction is about to write it: its client
-        may have heard already that this was done, and with which version."""
+        """Return whether a prepared write may be about to give a key the requested version.
+
+        That is so if the key is write-locked and is absent or has a different version. The client
+        may already have been told that the transaction committed, and with which version.
+        """
         written = held.unfinished.written
         for key, version in command.keys if written else ():
             if key in written:
@@ -1065,7 +1122,7 @@ def _base_of(held: HeldShard, version: int) -> tuple[int, int]:
 
 
 def apply_buffered_writes(unseen: Overlay, rows: Rows) -> None:
-    """Do what was tried on rows of its own."""
+    """Apply an overlay's writes to `rows`."""
     for key, row in unseen.writes():
         if row is None:
             rows.delete(key)
@@ -1074,7 +1131,7 @@ def apply_buffered_writes(unseen: Overlay, rows: Rows) -> None:
 
 
 def _are_puts(writes: Sequence[BatchWrite | Addition]) -> bool:
-    """Whether all of them put a value, on no condition and for good."""
+    """Return whether all writes are unconditional puts without a TTL."""
     for write in writes:
         if not isinstance(write, BatchWrite) or write.op is not _PUT:
             return False
@@ -1084,7 +1141,7 @@ def _are_puts(writes: Sequence[BatchWrite | Addition]) -> bool:
 
 
 def _kept(write: BatchWrite | Addition, facts: Sequence[int], now: int) -> PreparedWrite:
-    """A write that was tried, as it is done later. `now` is the shard's time."""
+    """Convert a write that passed its trial run to a `PreparedWrite`. `now` is the shard's time."""
     ttl = KEEPS if write.ttl_ms == KEEP_MS else write.ttl_ms or 0
     due = now + ttl if ttl > 0 else 0
     if isinstance(write, Addition):
@@ -1094,10 +1151,10 @@ def _kept(write: BatchWrite | Addition, facts: Sequence[int], now: int) -> Prepa
 
 
 def _do(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> None:
-    """The key is as it was when the write was tried: nobody could change it.
+    """Apply a prepared write. The lock guarantees that the key is unchanged since the trial run.
 
     Args:
-        late: Whether its ttl begins now.
+        late: Whether the TTL starts now instead of at `Prepare`.
     """
     key = held.data_prefix + write.key
     row = None if write.op is Op.PUT else rows.get(key)
@@ -1113,6 +1170,6 @@ def _do(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> Non
     if write.ttl == KEEPS:
         lives.keep(rows, write.key, known, write.version)
     elif write.ttl:
-        # If the leader had no chance to say the time, it is at least what it was at the `Prepare`.
+        # Even if the `Finish` carried no time, the deadline is at least the one set at `Prepare`.
         due = max(write.due, lives.time + write.ttl) if late else write.due
         lives.begin(rows, write.key, write.version, write.ttl, due)

@@ -1,25 +1,30 @@
-"""Transactions: checks and writes in several shards of one group, all of them done or none (pure).
+"""Single-group transactions: atomic checks and writes across the shards of one group.
 
-A transaction is one command of the group's log, so nothing comes between its checks and its writes.
-What must hold, and why it does:
+Such a transaction is a single command in the group's log, so nothing can run between its checks and
+its writes. It has the following properties:
 
-1. *All or nothing.* All checks are looked at first, in all shards. Then each shard's writes are
-   done on rows that nobody else sees. They are handed on when the last one is done, into the disk
-   batch of their entry. A refusal drops them, and puts back the highest versions in memory of
-   *every* shard: or this replica would give other versions than one that starts anew.
-2. *Every shard is served here, at this entry.* If one is not, nothing is touched, not even the
-   session: `ELSEWHERE`. The same command is still fresh, and may be done once the shards are
-   together again. So a shard that leaves takes part in a transaction before its freeze, or not.
-3. *Also while a shard moves.* Each row that is handed on has its change row in the log of its own
-   shard's copy. A copy under way may hold one shard's half. But no copy is served before it holds
-   all that its shard had at the freeze; and after a freeze rule 2 refuses the transaction.
-4. *Once* (C3, C5). The client's session in the *home* knows it by its number. The answer lies
-   there, as a batch's does (`batches.py`), and moves with that shard. Whoever owns the home answers
-   a repetition from it, whatever became of the other shards.
-5. *Only where all know it.* A group takes the command from level 2 on (`ownership.py`).
+1. *It is atomic.* All checks in all shards are evaluated first. Each shard's writes then run on a
+   private overlay. After the last write has succeeded, the overlays are applied to the disk batch
+   of the log entry. A rejection discards them and restores the in-memory highest versions of
+   *every* shard involved. Otherwise, this replica would issue different versions than one that has
+   restarted.
+2. *Every shard must be served here when the entry is applied.* If one is not, the result is
+   `ELSEWHERE` and nothing changes, not even the session. The same command can still be applied once
+   the shards are in one group again. An outgoing shard therefore takes part in a transaction either
+   before its freeze or not at all.
+3. *It stays atomic during shard migration.* Each applied row gets a change row in the change log of
+   its own shard. A transfer in progress may contain only part of the transaction. However, the
+   destination does not serve a shard until it has everything that the shard contained at the
+   freeze, and after the freeze, property 2 rejects the transaction.
+4. *It is applied at most once* (C3, C5). The client's session in the *home shard* deduplicates it
+   by sequence number. The result is stored there, like that of a batch (`batches.py`), and migrates
+   with that shard. The group that owns the home shard returns it to a retry, wherever the other
+   shards are by then.
+5. *Every replica supports it.* A group accepts the command only at feature level 2 or above
+   (`ownership.py`).
 
-What a transaction leaves are rows that every version can read: so shards may move to groups that
-know no transactions yet. There a repetition waits.
+A transaction leaves only rows that every version can read, so its shards may migrate to a group
+that does not support transactions yet. A retry waits until that group does.
 """
 
 from collections.abc import Sequence
@@ -32,13 +37,15 @@ from shardkv.protocol.commands import Check, CheckKind
 from shardkv.statemachine.rows import decode_row, row_version
 from shardkv.types import ABSENT
 
-_VERSION: Final = CheckKind.VERSION  # to look it up in the enum takes 60 ns
+_VERSION: Final = CheckKind.VERSION  # looking up an enum member takes 60 ns
 _NUMBER: Final = pattern(rb"-?[0-9]{1,19}")
 
 
 def number_in(value: bytes | None) -> int | None:
-    """The whole number that a value is, as decimal digits with or without a minus; 0 where there is
-    no value, and None where the value is anything else, or beyond 63 bits."""
+    """Parse a value as a decimal integer with an optional minus sign.
+
+    Return 0 for an absent value, and None if the value is not such an integer or exceeds 63 bits.
+    """
     if value is None:
         return 0
     if _NUMBER.fullmatch(value) is None:
@@ -50,11 +57,11 @@ def number_in(value: bytes | None) -> int | None:
 def first_failed_check(
     rows: Reader, data_prefix: bytes, checks: Sequence[Check]
 ) -> tuple[int, int] | None:
-    """The first check of a shard that is not true, by its place from 0, and its key's version."""
+    """Return the zero-based position of the first failed check and its key's version, or None."""
     for at, (kind, key, operand) in enumerate(checks):
         row_key = data_prefix + key
         data = rows.get(row_key)
-        if kind is _VERSION:  # as most ask
+        if kind is _VERSION:  # the most common check
             version = 0 if data is None else row_version(row_key, data)
             if version != operand and (operand is not None or not version):
                 return at, version

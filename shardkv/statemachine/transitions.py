@@ -1,9 +1,9 @@
-"""What a configuration, and each step of a hand-over, makes of a shard's record (pure).
+"""Transitions of a shard's record for each configuration change and migration step.
 
-Each step names its configuration and, where it is about a copy, that copy. A step that is late,
-repeated or of another copy is answered DONE, OLD or OUT_OF_STEP, and changes nothing (S7). The
-functions here only compute the new record: the state machine stores it, and writes the rows that go
-with the step.
+Each step carries its configuration number and, if it concerns a transfer, the copy ID. A step that
+is late, duplicated or meant for another transfer returns DONE, OLD or OUT_OF_STEP and changes
+nothing (S7). These functions only compute the new record. The state machine stores it and writes
+the other rows of the step.
 """
 
 from typing import Final
@@ -39,13 +39,15 @@ def assign(
     number: ConfigNumber,
     index: Index,
 ) -> ShardRecord:
-    """What configuration `number`, in the entry at `index`, makes of one shard in group `gid`.
+    """Return a shard's record in group `gid` after the entry at `index` applies configuration
+    `number`.
 
-    The shard is settled before: ABSENT, SERVING or PARKED. O(1) whatever it holds.
+    The shard must be ABSENT, SERVING or PARKED. This takes O(1) time regardless of the shard's
+    size.
 
     Args:
-        owner: The shard's owner by this configuration; 0: nobody.
-        previous: The last group that owned the shard before this configuration; 0: none did.
+        owner: The shard's owner in this configuration, or 0 if it has none.
+        previous: The shard's last owner before this configuration, or 0 if it never had one.
     """
     if record.phase is Phase.ABSENT:
         if owner != gid:
@@ -61,7 +63,7 @@ def assign(
     if owner == gid:
         if record.phase is Phase.SERVING:
             return record
-        # Parked here, and no other group had it since: these rows are the shard as it was frozen.
+        # No other group has owned the shard since it was parked here, so these rows are current.
         phase = advance(record.phase, Event.RETURNED)
         return record._replace(phase=phase, number=number, taken=number)
     if owner == NO_GROUP:
@@ -74,27 +76,27 @@ def assign(
 
 
 def fence(record: ShardRecord, step: ShardStep) -> Answer | None:
-    """Why a step of another configuration changes nothing; None: it is of this one."""
+    """Return the rejection for a step of another configuration, or None if the numbers match."""
     if step.number < record.number:
         return Answer(Code.OLD, (record.number,))
     return None if step.number == record.number else OUT_OF_STEP
 
 
 def stage(record: ShardRecord, chunk: Chunk, index: Index) -> Outcome:
-    """The destination takes a chunk if it is the very next one of the copy that it stages (S3).
+    """Accept a chunk at the destination if it is the next one of the transfer being staged (S3).
 
-    A chunk of a copy with a higher id begins the source's next attempt; the copy before will never
-    be frozen. The new copy is staged from its beginning under a generation of its own, so no row of
-    the former one is left among its rows. Two copies never begin at one entry, or they would share
-    a generation.
+    A first chunk with a higher copy ID means that the source restarted the transfer and will never
+    freeze the previous one. The new transfer is staged from the beginning under a new generation,
+    so it contains no rows of the previous one. Two transfers must not start in the same log entry,
+    because they would share a generation.
     """
     if _took_over(record):
-        return DONE  # repeated after the install
+        return DONE  # a duplicate that arrived after the install
     if record.phase is not Phase.ARRIVING:
         return OUT_OF_STEP
     if record.copy_id in (NO_COPY, chunk.copy_id):
         if chunk.cursor < record.cursor:
-            return DONE  # repeated: this is staged
+            return DONE  # a duplicate of a chunk that is already staged
         if chunk.cursor != record.cursor:
             return OUT_OF_STEP
         return record._replace(copy_id=chunk.copy_id, cursor=chunk.next_cursor)
@@ -106,8 +108,10 @@ def stage(record: ShardRecord, chunk: Chunk, index: Index) -> Outcome:
 
 
 def install(record: ShardRecord, step: Install) -> Outcome:
-    """The destination serves what it has staged, if that is the whole copy, up to the end that the
-    freeze left. The staged generation becomes the live one, in O(1)."""
+    """Start serving the staged copy if it is complete up to the end position set by the freeze.
+
+    The staged generation becomes the live one in O(1) time.
+    """
     if _took_over(record):
         return DONE
     if record.phase is not Phase.ARRIVING:
@@ -123,7 +127,7 @@ def install(record: ShardRecord, step: Install) -> Outcome:
 
 
 def freeze(record: ShardRecord, step: Freeze) -> Outcome:
-    """From here on the source answers no client about the shard."""
+    """Freeze the shard at the source, which stops serving it from this entry on."""
     if record.copy_id != step.copy_id:
         return OUT_OF_STEP
     if record.phase is Phase.LEAVING:
@@ -134,8 +138,11 @@ def freeze(record: ShardRecord, step: Freeze) -> Outcome:
 
 
 def restart(record: ShardRecord, step: Restart, index: Index) -> Outcome:
-    """The source begins the copy again, under a new copy id. An id is the index of an entry and is
-    never used twice, not even for two copies that begin in the same entry."""
+    """Restart the transfer at the source under a new copy ID.
+
+    A copy ID is a log index and must be unique, so a second start within the same entry is
+    rejected.
+    """
     if record.phase is not Phase.MOVING or record.copy_id != step.copy_id:
         return OUT_OF_STEP
     if int(record.copy_id) == index:
@@ -148,20 +155,23 @@ def restart(record: ShardRecord, step: Restart, index: Index) -> Outcome:
 
 
 def renew(record: ShardRecord, step: Renew, index: Index) -> Outcome:
-    """What becomes of a shard on its way at a group that was recovered, and that may have forgotten
-    what it did with the shard. The group lets no client in before it has come to configuration
-    `step.named` (`StoreMachine.is_named`).
+    """Return the record of a migrating shard in a recovered group, which may have lost migration
+    steps.
 
-    - *The shard leaves.* The target may have staged rows that are forgotten here, and may even have
-      taken the shard over. So the shard is frozen, and its copy begins anew under an id above every
-      one that the lost entries can have given. The target then stages it from the beginning, unless
-      it has the shard in; in that case it says so, and the shard is dropped as ever. An index would
-      not do as that id, since indexes are given again after a loss; but each recovery has a
-      configuration of its own, with a higher number. A frozen copy that was renewed before stays as
-      it is: the entry that renewed it is in this log, and so is everything before it.
-    - *The shard arrives*, and the source has it no longer: an entry that is lost had taken it over
-      here, and perhaps handed it on. It begins anew, empty. If a later owner has it, this group
-      learns so when it comes to that owner's configuration.
+    The group admits no clients until it reaches configuration `step.named`
+    (`OwnedShards.is_named`).
+
+    - *The shard is outgoing.* The destination may have staged rows that this group has lost, and
+      may even have installed the shard. The shard is therefore frozen, and its transfer restarts
+      under a copy ID above any that the lost entries can have issued. The destination then stages
+      it from the beginning or, if it has already installed the shard, confirms that, and the shard
+      is dropped as usual. A plain log index cannot serve as the copy ID, because indexes are reused
+      after a loss. The ID is derived from the recovery's configuration instead, whose number is
+      higher with each recovery. A transfer that was already renewed is left unchanged, because this
+      log contains the entry that renewed it, and hence all earlier entries.
+    - *The shard is incoming, and the source no longer has it.* A lost entry installed the shard
+      here, and later lost entries may have passed it on. The shard restarts empty. If a later owner
+      has the shard, this group finds out when it reaches that owner's configuration.
     """
     if step.arriving:
         if record.phase is not Phase.ARRIVING:
@@ -185,8 +195,10 @@ def renew(record: ShardRecord, step: Renew, index: Index) -> Outcome:
 
 
 def drop(record: ShardRecord, step: Drop) -> Outcome:
-    """The source forgets the frozen copy, in O(1): its rows become garbage. Whoever proposed this
-    has heard from a later owner that the shard is in (S8)."""
+    """Drop the frozen copy at the source in O(1) time, which turns its rows into garbage.
+
+    The proposer must have a later owner's confirmation that it installed the shard (S8).
+    """
     if record.phase is Phase.ABSENT:
         return DONE
     if record.phase is not Phase.LEAVING:
@@ -204,25 +216,24 @@ def abandon(
     number: ConfigNumber,
     index: Index,
 ) -> ShardRecord:
-    """What becomes of a shard on its way when the group at the other end is given up for lost.
+    """Return the record of a migrating shard whose peer group was abandoned as permanently lost.
 
-    - *The shard was to go there*, and by the configuration that gives the group up, this group is
-      the last that has it: it stays here. The lost group can only have served it if it is LEAVING
-      here, and then the operator was told that what was written there is lost. A frozen shard stays
-      frozen (PARKED) until that very configuration gives it out again, from here. From now on the
-      shard is as that configuration has it: earlier ones, by which it belonged to the lost group,
-      no longer change it (`StoreMachine`).
-    - *The shard was to go there*, and the history hands it on from there: it is dropped here, and
-      begins anew at its next owner.
-    - *The shard was to come from there*: it begins anew here, empty, under a generation of its own.
-      This is proposed only once no group further back serves the shard (`migration/abandoned.py`);
-      an install would have been the proof of that (S1).
+    - *The shard is outgoing, and the abandoning configuration names this group as its last owner.*
+      The shard stays here. The lost group can have served it only if it is LEAVING here, and in
+      that case the operator was warned that writes made there are lost. A frozen shard stays frozen
+      (PARKED) until the abandoning configuration assigns it again. The record takes that
+      configuration's number, so the earlier configurations that assigned the shard to the lost
+      group no longer affect it (`OwnedShards._configure`).
+    - *The shard is outgoing, and the configuration history has moved it on from the lost group.* It
+      is dropped here and restarts empty at its next owner.
+    - *The shard is incoming.* It restarts empty here, under a new generation. An install would have
+      proved that no earlier owner still serves the shard (S1). Without one, the leader verifies
+      this before it proposes the step (`migration/abandoned.py`).
 
     Args:
-        previous: The last group to have the shard, by the configuration that gives the other one
-            up.
-        lost: Whether that configuration counts the shard among the lost ones.
-        number: Of that configuration.
+        previous: The shard's last owner according to the abandoning configuration.
+        lost: Whether that configuration lists the shard as lost.
+        number: The number of that configuration.
     """
     if record.phase is Phase.ARRIVING:
         return ShardRecord(

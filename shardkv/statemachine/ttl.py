@@ -1,33 +1,37 @@
-"""Keys that end by themselves: how long each lives, and when to look at it (pure).
+"""Key expiry: TTL entries, the expiry index and the shard's clock.
 
-These rows lie under the shard's prefix, so they move with the shard, and are in its snapshots and
-backups:
+These rows are stored under the shard's prefix, so they migrate with the shard and are included in
+its snapshots and backups:
 
 ===============================  ===================================================================
 key below the copy's prefix      value
 ===============================  ===================================================================
-`e`                              format, u64 the shard's clock in ms when it was last said, u64 the
-                                 wall clock of that moment in ms (of embedded stores only; else 0)
-`l` key                          format, u64 version, u64 ttl, u64 due, u64 filed: the key's *life*,
-                                 in ms of the shard's clock
-`x` u64 filed, key               format: *look at this key then*
+`e`                              format, u64 last recorded shard time in ms, u64 wall clock at that
+                                 moment in ms (embedded stores only; otherwise 0)
+`l` key                          the key's *TTL entry*: format, u64 version, u64 ttl, u64 due, u64
+                                 filed; times are in ms of the shard's clock
+`x` u64 filed, key               the *expiry index*: format; check this key at time `filed`
 ===============================  ===================================================================
 
-Neither a plain write nor a delete knows of these rows, and both cost what they did. They need not:
-each gives its key another version, or none, and a life counts only for the version that it names.
+Plain writes and deletes never touch these rows, so TTLs add nothing to their cost. This is safe
+because a TTL entry applies only to the version that it names, and every write or delete changes or
+removes the key's version.
 
-Why each key with a life ends, and none too early:
+Every key with a TTL eventually expires, and none expires early:
 
-1. *A key ends only by an `Expire` in the log*, on every replica alike. Reads look at no clock.
-2. *Not early.* `Expire` looks at the life and at the row. The life must be of the row's version,
-   and due by the time that the log has said. `server/clocks.py` says why that is never early.
-3. *Not missed.* A key has one `x` row while it has a life. It is filed at `filed`, which is at most
-   `due`. A renewal, and a longer ttl, leave it where it is: whoever comes there files it anew. A
-   shorter ttl puts it earlier. So a key that is renewed every few seconds costs one small row each
-   time.
+1. *Expiry is deterministic.* A key is deleted only by an `Expire` command in the log, identically
+   on every replica. Reads never consult a clock.
+2. *No key expires early.* `Expire` reads both the TTL entry and the data row. It deletes the key
+   only if the entry names the row's version and is due according to the time recorded in the log.
+   `server/key_expiry.py` explains why that time never runs ahead.
+3. *No key is missed.* Every TTL entry has exactly one index row, at time `filed <= due`. A renewal
+   or a longer TTL leaves the index row in place, and the `Expire` that reaches it moves it to the
+   new deadline. A shorter TTL moves it earlier immediately. Renewing a key every few seconds
+   therefore costs one small row write each time.
 
-`front` and `first` only save walks over what is deleted, which take 50 ms behind 200,000 rows. They
-are bounds from below: a refused transaction may leave them too low, and never too high.
+`_front` and `first` only avoid stepping over the tombstones of deleted index rows, which takes 50
+ms per 200,000 rows. Both are lower bounds: a rejected transaction may leave them too low, but never
+too high.
 """
 
 from collections import OrderedDict
@@ -50,13 +54,13 @@ _CLOCK_ROW: Final = Struct(">BQQ")
 _TTL_ROW: Final = Struct(">BQQQQ")
 _FILED: Final = Struct(">Q")
 LOCKED_MS: Final = 1000
-"""A key that a transaction has locked when it is due is looked at again after so long."""
+"""Delay before a key that is due but locked by a transaction is checked again."""
 NEVER: Final = INTEGER_MAX
 CLAIMS_MAX: Final = 4096
 
 
 class TtlEntry(NamedTuple):
-    """Of the key's row at `version`. All but that in milliseconds of the shard's clock."""
+    """The TTL of one version of a key. All times are in milliseconds of the shard's clock."""
 
     version: int
     ttl: int
@@ -66,10 +70,11 @@ class TtlEntry(NamedTuple):
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class TtlTable:
-    """The keys of one copy of a shard that end by themselves, and the shard's clock.
+    """The TTL entries and the clock of one shard copy.
 
     Args:
-        prefix, data_prefix: Of the keys of all rows of the copy, and of its data rows.
+        prefix: The row prefix of the shard copy.
+        data_prefix: The prefix of its data rows.
     """
 
     __slots__ = (
@@ -93,20 +98,23 @@ class TtlTable:
         self._front = prefix + _PLACES
         self._end = after_prefix(self._front)
         self.are_loaded = False
-        """Whether what is kept here is that of the rows: while the shard is served."""
+        """Whether the cached fields match the rows. True while the shard is served."""
         self.is_timed = False
-        """Whether the log has ever said the time of this shard. Before that no key has a life."""
+        """Whether the log has ever recorded this shard's time. Until then, no key has a TTL."""
         self.time = 0
-        """What the log said last."""
+        """The shard's time as last recorded in the log, in milliseconds."""
         self.wall = 0
         self.first = NEVER
-        """No key has to be looked at before this time."""
+        """A lower bound on the time at which the next key must be checked."""
         self.claims: OrderedDict[bytes, None] = OrderedDict()
-        """Claims of locks that were written or renewed lately, those last that were so last. Some
-        may be gone. Operators see them; nothing that is applied depends on them."""
+        """Lock claims that were recently written or renewed, most recent last.
+
+        Some may no longer exist. They are only shown to operators and never affect the result of a
+        command.
+        """
 
     def load(self, rows: Reader) -> None:
-        """Read what is kept in memory from the rows: the shard is served from here on."""
+        """Load the cached fields from the rows when the group starts serving the shard."""
         self.are_loaded = True
         row = rows.get(self._prefix + CLOCK)
         self.is_timed = row is not None
@@ -121,18 +129,20 @@ class TtlTable:
         self._find_first(rows)
 
     def say(self, rows: Rows, time: int, wall: int = 0) -> None:
-        """The leader says the time. It never goes back."""
+        """Advance the shard's clock to the time proposed by the leader. The clock never goes
+        back.
+        """
         if time > self.time or not self.is_timed:
             self.is_timed, self.time, self.wall = True, max(time, self.time), wall
             rows.put(self._prefix + CLOCK, _CLOCK_ROW.pack(_FORMAT, self.time, wall))
 
-    # One key
+    # Operations on one key
 
     def begin(self, rows: Rows, key: bytes, version: int, ttl: int, due: int | None = None) -> None:
-        """Let a key that was just written, at `version`, live for `ttl` ms from now.
+        """Set a TTL of `ttl` ms on a key that was just written at `version`.
 
         Args:
-            due: When it ends, if its ttl began before it was written.
+            due: The deadline, if the TTL started before the write. Defaults to `ttl` ms from now.
         """
         due = self.time + ttl if due is None else due
         known = self._entry(rows, key)
@@ -146,18 +156,23 @@ class TtlTable:
         self._put(rows, key, TtlEntry(version, ttl, due, filed))
 
     def keep(self, rows: Rows, key: bytes, before: int, version: int) -> None:
-        """Let a key that was just written, at `version`, end when it would have at the version
-        before; it stays if it would have stayed, or was absent."""
+        """Carry a key's deadline over from version `before` to the newly written `version`.
+
+        The key gets no TTL if it had none or was absent.
+        """
         life = self._entry(rows, key)
         if life is not None and life.version == before:
             self._put(rows, key, life._replace(version=version))
 
     def renew(self, rows: Rows, key: bytes, version: int) -> bool:
-        """Let a key live for its whole ttl again, from now; its version stays. False: it is gone,
-        or was written since.
+        """Restart a key's TTL from now, without changing its version.
 
         Args:
-            version: 0: whichever it has; then a key without a life is left as it is.
+            version: The expected version, or 0 for any version. With 0, a key without a TTL is left
+                unchanged.
+
+        Returns:
+            False if the key is absent or was overwritten.
         """
         if not version:
             return self.give(rows, key, 0, None)
@@ -168,15 +183,19 @@ class TtlTable:
         return True
 
     def give(self, rows: Rows, key: bytes, version: int, ttl: int | None) -> bool:
-        """Give a key another life: `ttl` ms from now, or for good if that is 0; None: its whole ttl
-        again, if it has one. Its version stays. False: the key is gone, or was written since.
+        """Change a key's TTL without changing its version.
 
-        A key whose life names this version is not looked at: its row may be long. If it was written
-        or deleted a moment ago, then this came before that, since a life counts only for the
-        version that it names.
+        If the TTL entry names `version`, the data row is not read, because it may be large. Should
+        the key have just been overwritten or deleted, this command is equivalent to one ordered
+        before that write, because a TTL entry applies only to the version that it names.
 
         Args:
-            version: 0: whichever it has.
+            version: The expected version, or 0 for any version.
+            ttl: The new TTL in milliseconds from now. 0 removes the TTL, and None restarts the
+                existing one, if there is one.
+
+        Returns:
+            False if the key is absent or was overwritten.
         """
         life = self._entry(rows, key)
         if life is None or life.version != version:
@@ -195,11 +214,11 @@ class TtlTable:
         return True
 
     def of(self, rows: Reader, key: bytes, version: int) -> TtlEntry | None:
-        """The life of a key whose row has this version; None: it stays."""
+        """Return the TTL entry for this version of a key, or None if it has no TTL."""
         life = self._entry(rows, key)
         return None if life is None or life.version != version else life
 
-    # What is due
+    # Expiry
 
     def expire(
         self,
@@ -209,14 +228,14 @@ class TtlTable:
         is_locked: Callable[[bytes], bool],
         delete: Callable[[bytes, int], None],
     ) -> int:
-        """End keys that are due by the time that was said last; returns how many.
+        """Delete keys that are due at the last recorded time, and return how many were deleted.
 
         Args:
-            most: How many places to look at, from the first on. It may be fewer: what is read is
-                bounded.
-            named: Keys to look at before that, wherever they are filed.
-            is_locked: Whether a transaction has locked a key: it stays for a while.
-            delete: Deletes a key's row, which has this version.
+            most: The maximum number of index rows to process, earliest first. The limit on bytes
+                read may stop the scan sooner.
+            named: Keys to check first, regardless of their position in the index.
+            is_locked: Returns whether a transaction has locked a key, which postpones its expiry.
+            delete: Deletes the data row of a key with the given version.
         """
         ended = 0
         for key in named:
@@ -240,7 +259,7 @@ class TtlTable:
                 self.first, self._front = filed, self._place(filed, key)
                 break
             life = self._entry(rows, key)
-            if life is None or life.filed != filed:  # never, by K3; and it is no reason to stop
+            if life is None or life.filed != filed:  # impossible by K3, but harmless
                 rows.delete(self._place(filed, key))
                 continue
             gone, read = self._look(rows, key, life, is_locked, delete)
@@ -255,7 +274,7 @@ class TtlTable:
         is_locked: Callable[[bytes], bool],
         delete: Callable[[bytes, int], None],
     ) -> tuple[bool, int]:
-        """Look at one key. Returns whether it ended, and how many bytes were read for that."""
+        """Expire or reschedule one key. Return whether it was deleted, and the bytes read."""
         row = rows.get(self._data + key)
         ended, again = False, 0
         if row is not None and row_version(self._data + key, row) == life.version:
@@ -272,10 +291,10 @@ class TtlTable:
             self._put(rows, key, life._replace(filed=again))
         else:
             rows.delete(self._lives + key)
-            self.claims.pop(key, None)  # whoever asks for the locks looks at each
+            self.claims.pop(key, None)  # saves a lookup when the locks are listed
         return ended, 0 if row is None else len(row)
 
-    # Rows
+    # Row access
 
     def _find_first(self, rows: Reader) -> None:
         place = next(iter(rows.range(self._front, self._end)), None)
@@ -315,6 +334,6 @@ class TtlTable:
         return TtlEntry(*_TTL_ROW.unpack(row)[1:])
 
     def version(self, rows: Reader, key: bytes) -> int:
-        """Of the key's row; 0: it is absent."""
+        """Return the key's current version, or 0 if it is absent."""
         row = rows.get(self._data + key)
         return 0 if row is None else row_version(self._data + key, row)

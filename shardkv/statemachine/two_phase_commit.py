@@ -1,49 +1,62 @@
-"""Transactions over several groups: what each shard keeps until they are finished (pure).
+"""Two-phase commit across groups: prepared parts, key locks and commit records.
 
-A client moves 5 from `a` to `b`, and other groups have them. One shard, the *home*, decides:
+Suppose that a client transfers 5 from key `a` to key `b`, and the keys belong to different groups.
+One of the shards, the *home shard* (coordinator), records the decision:
 
-1. `Prepare` to the shard of `a`: it checks the key, locks it, and keeps the write as a **part**.
-2. `Commit` to the home, the shard of `b`: it does its own share, and notes an **outcome**. At this
-   entry the transaction happens.
-3. `Finish` to the shard of `a`: it writes, and unlocks the key. Then `Forget` to the home.
+1. The client sends `Prepare` to the shard of `a` (a participant). The shard evaluates the checks,
+   locks the key and stores the pending write as a **prepared part**.
+2. The client sends `Commit` to the home shard, here that of `b`. It applies its own writes and
+   stores a **commit record** (an *outcome* in the code). This log entry is the commit point.
+3. The client sends `Finish` to the shard of `a`, which applies the write and unlocks the key. It
+   then sends `Forget` to the home shard, which deletes the commit record.
 
-If the client dies, the leader of a shard with a part asks the home by `Settle`, and then sends the
-`Finish`. What must hold, and why it does:
+If the client crashes, the participant's leader sends `Settle` to the home shard to obtain the
+decision, and then sends `Finish` itself. The protocol has the following properties:
 
-1. *One decision.* Whether a transaction was done is what its home's session answered first under
-   the number of its `Commit`. Sessions answer a number once, wherever the shard is. `Settle` uses
-   the same number: if no `Commit` was applied, it records a refusal there, and a late `Commit`
-   hears that. If the number is forgotten, no `Commit` can be applied any more. If one was, the
-   outcome says so: it stays until each part is finished (`Forget`), and does not go with a session.
-2. *All or nothing.* A client sends `Commit` only after an OK of each `Prepare`. A part goes only by
-   a `Finish` that says what the home said. So at the `Commit` all parts are there, and each is done
-   once. A `Finish` that comes again finds none.
-3. *At one instant*, that of the `Commit`. From before it until the `Finish` no other command
-   changes a key that a part checked or writes, and no read is shown one that it writes. So all
-   checks are true at that instant, and nobody can tell that some writes came later.
-4. *No deadlock.* Whoever meets a lock and holds none is told to ask later (`LOCKED`), and nothing
-   is recorded. Who may hold some, a `Prepare` or a `Commit` with parts elsewhere, is refused for
-   good (`TAKEN`), and its client lets everything go.
-5. *Versions rise.* A part has the versions of its writes from the beginning. Its keys are locked,
-   so none gets another one meanwhile; the shard's highest versions are stored with the part.
-6. *After a loss.* A home that lost its newest entries may have lost a `Settle`, and would do the
-   late `Commit` whose parts are gone. All session numbers skip 2^32 then. So whatever decides is
-   refused to a session from before that, unless it was answered already.
+1. *There is exactly one decision.* The decision is the first result that the client's session in
+   the home shard records under the sequence number of the `Commit`. A session records one result
+   per sequence number, even across migrations. `Settle` uses the same sequence number: if no
+   `Commit` was applied, it records an abort, which a late `Commit` then receives as its result. If
+   the session has discarded the sequence number, no `Commit` can be applied under it any more. If
+   one was applied earlier, the commit record proves it, because that record outlives the session
+   and is kept until every part is finished (`Forget`).
+2. *The transaction is atomic.* The client sends `Commit` only after every `Prepare` has returned
+   OK. A part is removed only by a `Finish` that carries the home shard's decision. All parts
+   therefore exist at the commit point, and each is applied once. A duplicate `Finish` finds no part
+   and has no effect.
+3. *It takes effect at a single instant*, the commit point. From `Prepare` until `Finish`, no other
+   command changes a key that the part checked or writes, and no read returns a key that it writes.
+   All checks therefore still hold at the commit point, and no client can observe that some writes
+   were applied later.
+4. *There are no deadlocks.* A command whose client holds no locks gets `LOCKED` on a conflict. That
+   result is not recorded, and the client retries. A command whose client may hold locks (a
+   `Prepare`, or a `Commit` with parts in other groups) never waits. It is rejected permanently with
+   `TAKEN`, and the client releases all of its locks.
+5. *Versions increase.* A part's versions are assigned at `Prepare`. Its keys are locked, so they
+   get no other version in the meantime. The shard's highest versions are persisted together with
+   the part.
+6. *A recovery does not let a late command reverse a decision.* A home shard that lost its newest
+   entries may have lost a `Settle`, and would then accept a late `Commit` whose parts were already
+   aborted. A recovery advances the session counter by 2^32, so sessions from before it are
+   recognizable. A command that would make a decision in such a session is rejected, unless its
+   result is already recorded.
 
-=========================  =========  ============  ===================  ===================
-a part has locked the key  get, list  write, expiry  another's check      another's write
-=========================  =========  ============  ===================  ===================
-READ: it was checked       pass       wait          passes               is refused
-WRITE: it will be written  wait       wait          is refused           is refused
-=========================  =========  ============  ===================  ===================
+Lock compatibility:
 
-Rows below the shard's prefix, which move with it. The lowest free slot is taken, so that no long
-range of deleted rows grows:
+=========================  =========  =============  ===================  ===================
+lock held by a part        get, list  write, expiry  other txn's check    other txn's write
+=========================  =========  =============  ===================  ===================
+READ (key was checked)     allowed    waits          allowed              rejected
+WRITE (write is pending)   waits      waits          rejected             rejected
+=========================  =========  =============  ===================  ===================
+
+The rows are stored under the shard's prefix and migrate with it. Each row takes the lowest free
+slot, so that deleted rows do not build up a long range of tombstones:
 
 ===============  ===================================================================================
-`p` u16 slot     a part: format, its id, the home's floor, keys checked, [operation, key, value,
-                 version, ttl, due] of each write
-`o` u16 slot     an outcome: format, its id, the other shards that still have a part of it
+`p` u16 slot     a prepared part: format, transaction ID, the session's floor in the home shard, the
+                 checked keys, and [operation, key, value, version, ttl, due] for each write
+`o` u16 slot     a commit record: format, transaction ID, the participant shards
 ===============  ===================================================================================
 """
 
@@ -66,32 +79,35 @@ _END: Final = b"q"
 _SLOT: Final = Struct(">H")
 _FORMAT: Final = 1
 CACHED_BYTES_MAX: Final = 1024
-"""Of a part's keys and values, where it is held in memory beside its row ..."""
+"""Maximum total size of the keys and values of a part that is cached in memory."""
 CACHED_KEYS_MAX: Final = 32
-"""... and has no more keys: each takes far more than a short key's bytes."""
+"""Maximum number of keys in a cached part. Each takes far more memory than a short key's bytes."""
 _pack: Final[Callable[[Any], bytes]] = msgpack.Packer().pack
 
 
 KEEPS: Final = -1
-"""Only in groups of level 4."""
+"""The `ttl` of a write that keeps the key's existing deadline. Requires feature level 4."""
 
 
 class PreparedWrite(NamedTuple):
-    """A write of a part, with the version that its key will have. An addition is a put by then."""
+    """A pending write with its assigned version. An addition has been converted to a put."""
 
     op: Op
     key: bytes
     value: bytes
     version: int
     ttl: int = 0
-    """In ms; 0: the key stays; `KEEPS`: it ends when it would have."""
+    """The TTL in milliseconds, 0 for no TTL, or `KEEPS` to keep the existing deadline."""
     due: int = 0
-    """When it ends at the earliest, by the shard's clock: a ttl from the `Prepare` on."""
+    """The earliest deadline on the shard's clock: the time of the `Prepare` plus the TTL."""
 
 
 class PreparedPart(NamedTuple):
-    """A part as it is kept; also its row, as a `raft.ports.LateRow`: as a rule it is gone before
-    the database is told of it."""
+    """A participant's prepared share of a transaction.
+
+    It is also a `raft.ports.LateRow`, because a part is usually finished before its row has to be
+    written to the database.
+    """
 
     id: TransactionId
     home_floor: int
@@ -103,8 +119,10 @@ class PreparedPart(NamedTuple):
 
 
 class TransactionTable:
-    """The parts and outcomes of one copy of a shard, and the keys that are locked: a mirror of
-    their rows, while the shard is served."""
+    """The prepared parts, commit records and key locks of one shard copy.
+
+    The in-memory state mirrors the rows while the shard is served.
+    """
 
     __slots__ = (
         "_checked",
@@ -124,20 +142,24 @@ class TransactionTable:
 
     def _clear(self) -> None:
         self.parts: dict[TransactionId, int] = {}
-        """Each with the floor of its client's session in the home."""
+        """The prepared transactions, each with the floor of its session in the home shard."""
         self.ending: set[TransactionId] = set()
-        """Those of which a write gives its key a ttl."""
-        self._kept: dict[TransactionId, PreparedPart] = {}  # those that are small
+        """The prepared transactions that set a TTL on some key."""
+        self._kept: dict[TransactionId, PreparedPart] = {}  # cache of the small parts
         self.outcomes: dict[TransactionId, tuple[ShardId, ...]] = {}
-        """Each with the other shards that had a part."""
+        """The commit records, each with its participant shards."""
         self.written: dict[bytes, None] = {}
-        """Keys that are locked for WRITE."""
-        self._checked: dict[bytes, int] = {}  # keys locked for READ, and by how many parts
+        """The write-locked keys."""
+        self._checked: dict[bytes, int] = {}  # read-locked keys -> number of parts holding the lock
         self._part_slots = _Slots()
         self._outcome_slots = _Slots()
 
     def load(self, rows: Reader) -> None:
-        """Read it from the rows: the shard is served from here on. Raises RowDamaged."""
+        """Rebuild the table from the rows when the group starts serving the shard.
+
+        Raises:
+            RowDamaged: A row is malformed.
+        """
         self._clear()
         for key, row in rows.range(self._prefix + _OUTCOMES, self._prefix + _END):
             kind = key[len(self._prefix) : len(self._prefix) + 1]
@@ -154,11 +176,13 @@ class TransactionTable:
     # Locks
 
     def locks(self, key: bytes) -> bool:
-        """Whether a write to the key has to wait."""
+        """Return whether the key is locked, so that a write to it must wait."""
         return key in self.written or key in self._checked
 
     def excludes(self, checks: Iterable[Check], writes: Iterable[BatchWrite | Addition]) -> bool:
-        """Whether a part has locked a key that another transaction checks or writes."""
+        """Return whether another transaction's checks or writes conflict with the locks held
+        here.
+        """
         if not self.parts:
             return False
         written, checked = self.written, self._checked
@@ -176,15 +200,15 @@ class TransactionTable:
         for key in part.checked:
             self._checked[key] = self._checked.get(key, 0) + 1
 
-    # Parts
+    # Prepared parts
 
     @property
     def has_room(self) -> bool:
-        """Whether the shard takes another part."""
+        """Whether the shard can accept another prepared part."""
         return len(self.parts) < PARTS_MAX
 
     def keep(self, rows: Rows, part: PreparedPart) -> None:
-        """Keep a part, and lock its keys. None of them is locked in a way that excludes it."""
+        """Store a part and lock its keys. The caller must have checked for lock conflicts."""
         key = self._prefix + _PARTS + _SLOT.pack(self._part_slots.take(part.id))
         if _is_small(part):
             self._kept[part.id] = part
@@ -194,7 +218,9 @@ class TransactionTable:
         self._lock(part)
 
     def take(self, rows: Rows, id_: TransactionId) -> PreparedPart | None:
-        """Take the part of a transaction out, and unlock its keys; None: there is none."""
+        """Remove and return a transaction's part and unlock its keys. Return None if there is
+        none.
+        """
         if id_ not in self.parts:
             return None
         key = self._prefix + _PARTS + _SLOT.pack(self._part_slots.free(id_))
@@ -210,27 +236,27 @@ class TransactionTable:
                 del self._checked[checked]
         return part
 
-    # Outcomes
+    # Commit records
 
     @property
     def may_decide(self) -> bool:
-        """Whether the shard takes another outcome."""
+        """Whether the shard can store another commit record."""
         return len(self.outcomes) < OUTCOMES_MAX
 
     def decide(self, rows: Rows, id_: TransactionId, others: tuple[ShardId, ...]) -> None:
-        """Note that a transaction was done, of which other shards have parts."""
+        """Store the commit record of a transaction with prepared parts in the shards `others`."""
         slot = self._outcome_slots.take(id_)
         rows.put(self._prefix + _OUTCOMES + _SLOT.pack(slot), encode_outcome(id_, others))
         self.outcomes[id_] = others
 
     def forget(self, rows: Rows, id_: TransactionId) -> None:
-        """No shard has a part of it any more; nothing happens where that was known."""
+        """Delete a commit record, if it exists, after every participant has finished."""
         if self.outcomes.pop(id_, None) is not None:
             rows.delete(self._prefix + _OUTCOMES + _SLOT.pack(self._outcome_slots.free(id_)))
 
 
 class _Slots:
-    """Which slot each transaction has. The lowest free one is given, on every replica alike."""
+    """Assigns each transaction the lowest free slot, identically on every replica."""
 
     __slots__ = ("_low", "_of", "_taken")
 
@@ -257,7 +283,9 @@ class _Slots:
 
 
 def _is_small(part: PreparedPart) -> bool:
-    """Whether a part may stay in memory: a shard has up to `PARTS_MAX` of them."""
+    """Return whether a part is small enough to cache, given that a shard holds up to
+    `PARTS_MAX`.
+    """
     if len(part.checked) + len(part.writes) > CACHED_KEYS_MAX:
         return False
     left = CACHED_BYTES_MAX
@@ -293,7 +321,11 @@ def _id(fields: list[Any]) -> TransactionId:
 
 
 def _fields(key: bytes, row: bytes, count: int) -> list[Any]:
-    """What stands behind the format; the rest is as this version wrote it. Raises RowDamaged."""
+    """Return the fields after the format number, without validating their contents.
+
+    Raises:
+        RowDamaged: The row is empty, or has the wrong format or number of fields.
+    """
     if not row:
         raise RowDamaged(key, row)
     fields = msgpack.unpackb(row)
