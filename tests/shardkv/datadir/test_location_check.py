@@ -94,7 +94,7 @@ def test_an_error_on_the_way_is_one_of_the_place(
 def test_a_port_that_is_in_use_is_no_matter_of_the_place(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It is an OSError as well, and `up` said that cannot be used as a data directory, with status 4."""
+    """It is also an OSError, so `up` used to blame the data directory and exit with status 4."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
