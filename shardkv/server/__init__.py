@@ -1,8 +1,10 @@
-"""A replica of a group answers clients and other groups.
+"""The group server: how a replica serves clients and other groups.
 
-`service.py` hands each call of a node to its group, and `group.py` answers for one group. Beside it
-lie what it refuses before anything is logged (`Door`), reads from any replica (`reads.py`), the
-copies that it gives to other groups (`transfer_source.py`), and what its leader does by itself:
-`key_expiry.py` ends keys, `session_expiry.py` idle sessions, `abandoned_transactions.py` the
-transactions of dead clients; `change_feed.py` tells watches.
+`service.py` routes each RPC to its group, and `group.py` handles the requests of one group,
+including the admission checks that run before a command is proposed (`ProposalFilter`). `reads.py`
+serves reads from any replica, `transfer_source.py` serves shard transfers to other groups, and
+`change_feed.py` delivers change events to watches.
+
+The leader also runs background tasks: `key_expiry.py` deletes expired keys, `session_expiry.py`
+expires idle sessions, and `abandoned_transactions.py` resolves the transactions of crashed clients.
 """

@@ -1,14 +1,16 @@
-"""What a group's leader does about transactions over several groups whose client has stopped.
+"""Resolution of two-phase commit transactions that their client has abandoned.
 
-A shard that prepared a transaction keeps its keys locked until it hears what became of it. As a
-rule its client says so within milliseconds. If a *part* is still there after two seconds, the
-leader asks the transaction's home (`Settle`), which decides against it if nothing has been decided
-yet, and then finishes the part. A home remembers an *outcome* until all shards have finished. If
-one is still there after five seconds, its leader finishes them all, and forgets it.
+A participant keeps its keys locked until it learns the transaction's outcome, which the client
+normally sends within milliseconds. If a prepared part still exists after 2 seconds, the
+participant's leader sends `Settle` to the home shard (coordinator), which aborts the transaction if
+it is still undecided. The leader then finishes the part accordingly.
 
-These times are patience, not safety: who settles too early makes a client try again. Two leaders,
-or a leader and a client that lives after all, may do the same twice
-(`statemachine/two_phase_commit.py`).
+The home shard keeps a commit record until all participants have finished. If a record still exists
+after 5 seconds, the home shard's leader finishes every participant and deletes the record.
+
+These timeouts affect only liveness: resolving a transaction too early just makes its client retry.
+Every step is idempotent, so two leaders, or a leader and a client that is still alive, may run it
+concurrently (`statemachine/two_phase_commit.py`).
 """
 
 import asyncio
@@ -34,23 +36,23 @@ LOOK_SECONDS: Final = 0.5
 PART_SECONDS: Final = 2.0
 OUTCOME_SECONDS: Final = 5.0
 ASK_SECONDS: Final = 5.0
-"""How long one shard is asked before it is asked anew at a later look."""
+"""Timeout of one request to a shard. A later scan retries it."""
 AT_ONCE: Final = 64
-"""Transactions that one leader settles at a time."""
+"""Maximum number of transactions that one leader resolves concurrently."""
 
 SHOWN_MAX: Final = 3
-"""Keys that a sentence about them names."""
+"""Maximum number of locked keys listed in a warning."""
 
 _Left: TypeAlias = tuple[ShardId, TransactionId]
-"""A part, by its shard, or an outcome, by its home."""
+"""Identifies a prepared part by its shard, or a commit record by its home shard."""
 
 
 class TransactionResolver:
-    """Done for one group by the replica that leads it.
+    """Resolves a group's abandoned transactions while this replica is the leader.
 
     Args:
-        errands: The node's client for this. It has one of its own: any other may be full of callers
-            who wait for these very keys.
+        errands: Returns the node's client for resolution. It is a dedicated client, because a
+            shared one could be saturated by callers that wait for the locked keys.
     """
 
     def __init__(self, server: GroupServer, errands: Callable[[], ControlOperations]) -> None:
@@ -58,11 +60,11 @@ class TransactionResolver:
         self._errands = errands
         self._loop = asyncio.get_running_loop()
         self._under_way: dict[_Left, asyncio.Task[None]] = {}
-        self._begun: dict[_Left, float] = {}  # when each was tried last
+        self._begun: dict[_Left, float] = {}  # time of each item's last attempt
         self.unheard: dict[_Left, str] = {}
-        """Parts whose home does not answer, and why: their keys stay locked."""
+        """The last error for each part whose home shard is unresponsive. Its keys remain locked."""
         self.settled = 0
-        """Parts and outcomes that were settled here, since the node started."""
+        """The number of parts and commit records resolved here since the node started."""
         self._task = LeaderTask(
             server.rsm,
             self._settle_old,
@@ -71,10 +73,10 @@ class TransactionResolver:
         )
 
     def troubles(self, *, named: bool = True) -> tuple[str, ...]:
-        """Which keys wait for which home, a sentence a shard.
+        """Return one warning for each shard whose keys are blocked by an unresponsive home shard.
 
         Args:
-            named: Whether to name the keys; else only how many there are is told.
+            named: Whether to list the keys. If False, only their number is reported.
         """
         homes: dict[ShardId, tuple[TransactionId, str]] = {}
         for (shard, id_), why in self.unheard.items():
@@ -95,13 +97,13 @@ class TransactionResolver:
         return (", ".join([quoted(key) for key in keys[:SHOWN_MAX]]) or "keys") + more
 
     def _leave(self) -> None:
-        """The next leader settles what is under way."""
+        """Cancel the resolutions in flight, which the next leader takes over."""
         for task in self._under_way.values():
             task.cancel()
         self.unheard.clear()
 
     async def close(self) -> None:
-        """End it; the replica may go on."""
+        """Stop the resolver. The replica may keep running."""
         await self._task.close()
         await cancel_and_wait(*self._under_way.values())
 
@@ -125,7 +127,8 @@ class TransactionResolver:
                     due.append((left, partial(self._finish, id_, others)))
             self.unheard = {left: why for left, why in self.unheard.items() if left in since}
             self._begun = {left: begun for left, begun in self._begun.items() if left in since}
-            # Those of a home that is down would else take all places, again and again.
+            # Try the least recently attempted first, or an unavailable home shard could occupy
+            # every slot indefinitely.
             due.sort(key=lambda each: self._begun.get(each[0], 0.0))
             for left, work in due:
                 self._begin(left, work)
@@ -140,7 +143,7 @@ class TransactionResolver:
         task.add_done_callback(lambda _: self._under_way.pop(left, None))
 
     async def _settle(self, shard: ShardId, id_: TransactionId, floor: int) -> None:
-        """Ask the home what became of it, and tell this shard."""
+        """Get the outcome from the home shard, and finish the local part accordingly."""
         answer = await self._ask(Settle(*id_, floor))
         if isinstance(answer, ShardKVError):
             self.unheard[shard, id_] = str(answer)
@@ -148,7 +151,7 @@ class TransactionResolver:
         if answer.code is Code.OK:
             done = answer.facts == (1,)
         elif answer.code is Code.GONE:
-            done = False  # a home that did it knows of it for as long as a part waits
+            done = False  # a commit record would exist as long as a part is prepared
         else:
             log.warning("shard %d did not report the outcome of %s: %s", id_.home, id_, answer)
             return
@@ -159,7 +162,7 @@ class TransactionResolver:
         self.settled += 1
 
     async def _finish(self, id_: TransactionId, others: tuple[ShardId, ...]) -> None:
-        """Tell all shards that it was done; after the last has heard it the home may forget it."""
+        """Commit every participant's part, and then delete the commit record."""
         for shard in others:
             answer = await self._ask(Finish(shard, id_, True))
             if not isinstance(answer, Answer) or answer.code is not Code.OK:

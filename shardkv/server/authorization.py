@@ -1,24 +1,28 @@
-"""Calls with keys, as a user makes them who may not write all keys.
+"""Per-key authorization of RPCs from restricted users, who may not write every key.
 
-This stands before the services that answer everybody else, and hands them only what is allowed. So
-nothing is added for operators, nodes and open clusters. What must hold:
+`AuthorizingService` sits in front of the ordinary services and passes on only the permitted
+operations. Operators, nodes and clusters without authentication bypass it and pay nothing. It
+maintains these invariants:
 
-1. *Keys first.* An operation is judged by its keys before any row is looked at
-   (`shardkv/access/operations.py`). One that is refused is taken out of its frame, and the others
-   go on: the tasks of a program share frames. A client of protocol version 1 does not know that
-   result, so its whole frame is refused, before any of it is done.
-2. *Only its own sessions* (`session_owners.py`). That goes for the one under which a command is
-   numbered, and for the one by which its transaction is known. So a user prepares, finishes,
-   settles and forgets no transaction but its own. Another's session is said to have expired, as
-   one that never was. If that befalls a transaction, the leaders settle it as a dead client's.
-3. *No judgement grows old.* Frames wait between here and the log. But a session's owner never
-   changes, and a record is replaced only at the very version that was looked at. A chunk is read by
-   a right to its file (`chunk_owners.py`), so a download ends with that right.
-4. *Judged again.* If rights change while a call waits, its answer has no key that the user may no
-   longer read (`filter_reply`). A write that was let in stays done, and is answered.
+1. *Keys are authorized first.* An operation is authorized by its keys before any row is read
+   (`shardkv/access/operations.py`). A denied operation is removed from its frame and the others
+   proceed, because unrelated tasks of a program share frames. A protocol version 1 client does not
+   understand the per-operation result, so its whole frame is rejected before any of it runs.
+2. *A user can use only their own sessions* (`session_owners.py`). This applies both to the session
+   that numbers a command and to the session that identifies its transaction. A user therefore
+   cannot prepare, finish, settle or forget another user's transaction. Another user's session is
+   reported as expired, just like one that never existed. If that happens to a transaction, the
+   leaders resolve it as abandoned.
+3. *A decision cannot become stale.* Frames may wait between this check and the log. However, a
+   session's owner never changes, and a file record is replaced only at the version that was
+   checked. Reading a chunk requires permission to read its file (`chunk_owners.py`), so revoking
+   that permission stops a download.
+4. *Responses are authorized again.* If permissions change while a call is waiting, its response
+   omits every key that the user may no longer read (`filter_reply`). A write that was already
+   admitted stays applied and is acknowledged.
 
-A list or a watch is judged by its prefix. The rows are taken from that prefix alone, whatever place
-the question names (`StoreMachine.spans`).
+A list or watch is authorized by its prefix. Rows are read only from that prefix, whatever start
+position the request gives (`StoreMachine.spans`).
 """
 
 import asyncio
@@ -93,23 +97,26 @@ from shardkv.types import ABSENT, Answer, Code
 T = TypeVar("T")
 
 FRAMES: Final = frozenset({KV, *LEVELS})
-"""The methods that carry frames of operations."""
+"""The RPC methods that carry frames of operations."""
 SESSIONS_ASKED_MAX: Final = 256
-"""Sessions of one frame whose owners are looked for; the operations of others come again."""
+"""Maximum number of session owner lookups per frame. Operations in other sessions are retried."""
 _READS: Final = (HintedOp.GET, HintedOp.PEEK)
 _EXPIRED: Final = Answer(Code.SESSION_EXPIRED)
 _GONE: Final = Answer(Code.GONE)
-"""To a `Prepare` whose session in the home is another's. (`_EXPIRED` would mean the one here.)"""
+"""The result of a `Prepare` whose home shard session belongs to another user.
+
+`_EXPIRED` would refer to the session in the participant shard.
+"""
 _NO_CHUNK: Final[ReadResult] = ServedRow(ABSENT, 0)
 _UNCONFIRMED: Final[ReadResult] = Refusal(ReadTrouble.UNCONFIRMED)
 
 
 class RestrictedCaller:
-    """A limited user on one connection, with the rights of the moment.
+    """A restricted user on one connection, with the user's current permissions.
 
     Args:
-        version: Of the protocol that the partner speaks.
-        tell: Is told of each single operation that is refused.
+        version: The client's protocol version.
+        tell: Called for each operation that is denied.
     """
 
     __slots__ = ("_tell", "_version", "reach", "reads", "writes")
@@ -125,10 +132,10 @@ class RestrictedCaller:
         self._version, self._tell = version, tell
 
     def denied(self, error: NotAllowed) -> Denied:
-        """The result of an operation that is not allowed.
+        """Report a denied operation and return its result.
 
         Raises:
-            Refused: The partner does not know that result.
+            Refused: The client's protocol version has no per-operation denial.
         """
         self._tell(error)
         if self._version < 2:
@@ -137,7 +144,7 @@ class RestrictedCaller:
 
 
 class AuthorizingService:
-    """Of one node."""
+    """Authorizes the key operations of restricted users. Each node has one instance."""
 
     def __init__(
         self, service: StoreService, reads: ReadService, owners: SessionOwners, files: ChunkOwners
@@ -147,7 +154,12 @@ class AuthorizingService:
     def handler(
         self, asker: RestrictedCaller, method: str, body: bytes, usual: CallHandler
     ) -> CallHandler:
-        """What answers a call with keys. Raises NotAllowed, or Refused: it is no such call."""
+        """Return the handler for a call that accesses keys.
+
+        Raises:
+            NotAllowed: The user lacks a permission.
+            Refused: The request is malformed.
+        """
         if method in FRAMES:
             return partial(self._kv, asker, method)
         if method == READ:
@@ -185,8 +197,12 @@ class AuthorizingService:
     def _authorize(
         self, asker: RestrictedCaller, operations: Sequence[Operation]
     ) -> tuple[dict[int, Result], dict[int, Asked], dict[int, bytes]]:
-        """By their places: the results of those that are refused, the commands of which more has to
-        be found out, and the chunks that are read. This is all that most operations cost."""
+        """Authorize operations by their keys. Most operations need no further check.
+
+        Returns:
+            Three mappings by position in the frame: the results of denied operations, the commands
+                that need further lookups, and the keys of the file chunks being read.
+        """
         said: dict[int, Result] = {}
         chunks: dict[int, bytes] = {}
         open_: dict[int, Asked] = {}
@@ -222,11 +238,12 @@ class AuthorizingService:
     async def _chunks(
         self, asker: RestrictedCaller, chunks: Mapping[int, bytes], absent: T, later: T
     ) -> dict[int, T | Denied]:
-        """The results of those reads of chunks that do not go on, by their places.
+        """Authorize chunk reads, and return the results of those that must not proceed, by
+        position.
 
         Args:
-            absent: The result that there is no such chunk.
-            later: The one that has a client ask again.
+            absent: The result for a chunk that does not exist.
+            later: The result that makes the client retry.
         """
         said: dict[int, T | Denied] = {}
         for at, file in zip(chunks, await self._files.of(chunks.values()), strict=True):
@@ -239,7 +256,9 @@ class AuthorizingService:
     async def _look(
         self, asker: RestrictedCaller, server: GroupServer, commands: Mapping[int, Asked]
     ) -> dict[int, Result]:
-        """The results of those that do not go on, by their places."""
+        """Check session and file record ownership. Return the results of rejected commands by
+        position.
+        """
         if server.holds:
             await server.holds.wait([command.shard for command in commands.values()])
         said = {at: _elsewhere(server, command.shard) for at, command in commands.items()}
@@ -262,7 +281,9 @@ class AuthorizingService:
         return {at: result for at, result in said.items() if result is not None}
 
     async def _others(self, method: str, frame: Frame, said: Mapping[int, Result]) -> bytes:
-        """Do what is not answered yet; the reply has a result for all of the frame."""
+        """Run the operations that have no result in `said`, and return a reply for the whole
+        frame.
+        """
         if not said:
             return await self._service.kv(b"", method, frame)
         places = [at for at in range(len(frame.operations)) if at not in said]
@@ -308,10 +329,10 @@ class AuthorizingService:
 
 
 def filter_reply(asker: RestrictedCaller, method: str, body: bytes, answer: bytes) -> bytes:
-    """What may leave of an answer, by rights that have changed since the call was let in.
+    """Filter a response by permissions that have changed since the call was admitted.
 
     Raises:
-        NotAllowed, Refused: nothing of it may.
+        NotAllowed, Refused: No part of the response may be sent.
     """
     if (method in FRAMES or method == READ) and (part := valid_part(method, body)):
         return part.full_reply(filter_reply(asker, method, part.body, part.own_reply(answer)))
@@ -323,7 +344,7 @@ def filter_reply(asker: RestrictedCaller, method: str, body: bytes, answer: byte
             if not isinstance(operation, Proposal) and not _may_read(asker, operation.key):
                 results[at] = (
                     FailureReason.REPLY_FULL
-                )  # it is asked for again at once, and refused then
+                )  # the client retries immediately and is then denied
         return encode_reply(reply._replace(results=tuple(results)))
     if method == READ:
         read = decode_read_reply(answer)
@@ -336,7 +357,7 @@ def filter_reply(asker: RestrictedCaller, method: str, body: bytes, answer: byte
 
 
 def _expect_question(reach: KeyPermissions, method: str, body: bytes) -> None:
-    """Raise NotAllowed if a call that is about a prefix, or waits for a key, is not allowed."""
+    """Raise `NotAllowed` unless the user may access the prefix or key that a request names."""
     if method == LIST:
         require_permission(reach, needs.LIST, _decoded(decode_list, body).prefix)
     elif method == CHANGE_FEED:
@@ -347,7 +368,7 @@ def _expect_question(reach: KeyPermissions, method: str, body: bytes) -> None:
     elif method in (KEEP, KEEP_2):
         asked = _decoded(partial(decode_question, method=method), body)
         require_permission(reach, needs.READ if asked.act in _READS else needs.KEEP, asked.key)
-    else:  # nobody has said where its keys are
+    else:  # an unknown method might access any key
         raise denial_message(reach.name, "write every key")
 
 
@@ -371,20 +392,20 @@ def _unreadable(asker: RestrictedCaller, frame: ReadFrame) -> dict[int, Denied]:
 
 
 def _sessions(command: Asked) -> Iterator[tuple[Session, Answer]]:
-    """The sessions that a command names, each with what it is answered if that is another's."""
+    """Yield each session that a command uses, with the result to return if another user owns it."""
     if isinstance(command, Forget):
         yield from [((each.home, each.session), _EXPIRED) for each in command.ids]
     elif isinstance(command, Finish):
         yield (command.id.home, command.id.session), _EXPIRED
     elif not isinstance(command, OpenSession | OpenSessionFor):
-        if command.session:  # a renewal has none
+        if command.session:  # a TTL renewal has no session
             yield (command.shard, command.session), _EXPIRED
         if isinstance(command, Prepare):
             yield (command.id.home, command.id.session), _GONE
 
 
 def _foreign(user: str, command: Asked, owners: Mapping[Session, str | None]) -> Result | None:
-    """Why a command does not go on; None: all its sessions are this user's."""
+    """Return a rejection unless all of the command's sessions belong to `user`, otherwise None."""
     for session, answer in _sessions(command):
         if owners[session] != user:
             return FailureReason.BUSY if owners[session] is None else answer
@@ -392,7 +413,9 @@ def _foreign(user: str, command: Asked, owners: Mapping[Session, str | None]) ->
 
 
 def _elsewhere(server: GroupServer, shard: ShardId) -> Result | None:
-    """What the door says if a shard is not served here. That needs nobody who knows its owners."""
+    """Return the admission rejection for a shard that is not served here, without an owner
+    lookup.
+    """
     machine = server.machine
     if shard >= machine.nshards:
         return Answer(Code.BAD_COMMAND)
@@ -401,12 +424,16 @@ def _elsewhere(server: GroupServer, shard: ShardId) -> Result | None:
 
 
 def _record_refusal(asker: RestrictedCaller, server: GroupServer, put: Mutation) -> Result | None:
-    """Why a record is not replaced; None: it is, if it has the version. After a read barrier."""
+    """Return why a file record may not be replaced, or None if the conditional put may proceed.
+
+    The caller must have passed a read barrier.
+    """
     assert put.if_version, "replacing a record requires if_version"
     row = server.machine.get(server.replica.store.reader, put.shard, put.key)
     if isinstance(row, Answer):
         return server.machine.pointing(row, put.shard)
-    if row.version < put.if_version:  # another's record may get that version on its way to the log
+    # another user's record could reach that version before this put is applied
+    if row.version < put.if_version:
         return Answer(Code.VERSION_MISMATCH, (row.version,))
     if not may_write_file(asker.reach, row.value or b""):
         return asker.denied(denial_message(asker.reach.name, "write", put.key))
@@ -414,12 +441,12 @@ def _record_refusal(asker: RestrictedCaller, server: GroupServer, put: Mutation)
 
 
 def _marks(operations: Sequence[Operation]) -> int:
-    """How many epochs a reply to these has, if it has any."""
+    """Return the number of epochs in a reply to these operations, if it carries any."""
     return len(marked_shards(operations, [ShardId(0)] * len(operations)))
 
 
 def _merged(said: Mapping[int, T], others: Sequence[T]) -> tuple[T, ...]:
-    """What is said at its places, and the others between."""
+    """Merge the results in `said`, at their positions, with `others`, which fill the gaps."""
     rest = iter(others)
     return tuple([said[at] if at in said else next(rest) for at in range(len(said) + len(others))])
 

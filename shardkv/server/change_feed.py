@@ -1,34 +1,39 @@
-"""The leader of a group tells watches what changed: its memory of changes, and who waits for them.
+"""The change feed: how a group's leader delivers change events to watches.
 
-The leader remembers *which* keys changed last, and with which entry: 10,000 of them, or 2 MiB.
-Nothing is logged, nothing is written to disk, nothing is kept for a watcher. The memory begins with
-the first question and ends a minute after the last one. So a group that nobody watches pays one
-look at a flag for each batch that it applies.
+The leader tracks *which* keys changed most recently and at which log index, up to 10,000 keys or 2
+MiB (`RecentChanges`). Nothing is logged or written to disk, and no state is kept per watcher.
+Tracking starts with the first request and stops a minute after the last one, so an unwatched group
+pays only one flag check per applied batch.
 
-**Why an answer lacks nothing.** Let the place be (epoch, i).
+**No change is missed.** Let the request's position be (epoch, i).
 
-- The memory has the last change of every key that an entry behind `since` changed, or it has let
-  one go, and then `since` is that one's entry. So if `since <= i` it has all that changed behind i.
-- It is filled after a batch is applied, with the index of the batch's last entry. That may be more
-  than the entry that made the change, never less: a key may be told once more, and none is missed.
-- Under one epoch a shard has one log (`protocol/causal_tokens.py`). If the epoch is another one the
-  shard was elsewhere meanwhile, or acknowledged writes were lost: FORGOTTEN.
-- A leader that steps down forgets everything: before it leads again a snapshot may bring it changes
-  without their entries.
+- `RecentChanges` holds the last change of every key that was modified after index `since`. Evicting
+  a key advances `since` to that key's index. If `since <= i`, it therefore holds every change after
+  i.
+- Changes are recorded after a batch is applied, under the index of the batch's last entry. That
+  index may be higher than that of the entry that made the change, but never lower. A key may thus
+  be reported twice, but is never skipped.
+- Within one epoch, a shard has a single log (`protocol/causal_tokens.py`). A different epoch means
+  that the shard was in another group in the meantime, or that acknowledged writes were lost. The
+  response is then `HistoryLost`.
+- A leader that steps down discards everything, because a snapshot may deliver changes without their
+  entries before it leads again.
 
-**Why no answer goes back.** What it shows is applied here up to `applied`, and the next question is
-behind that. Whoever has seen something later meanwhile asks with `wait_ms` 0: after a list, say, or
-an answer so full that it ended early. Then the leader first waits for a read barrier, as it does if
-the place lies beyond what is applied here. Otherwise none is needed: an answer is a true state
-behind the place, and a leader that was cut off steps down, which ends all questions.
+**Responses never go back in time.** A response shows the state applied here up to `applied`, and
+the next request starts from that index. A client that has seen later state in the meantime, for
+example after a listing or a truncated response, sends `wait_ms` 0. The leader then waits for a read
+barrier first, as it also does if the position is beyond its applied index. No barrier is needed
+otherwise: every response is a committed state at or after the position, and a partitioned leader
+steps down, which ends all pending requests.
 
-**Why one answer does for many.** A question that waits is answered by a state behind its place, and
-with all that changed up to there. That is right for whoever stands at this place, however late it
-asked. Watches of the same keys soon stand at the same place, since they hear the same answers. So
-of questions that are alike, byte by byte, one is read and waits, and all get what it is answered.
+**Identical requests share one response.** A waiting request is answered with a state after its
+position and every change up to that state. That response is correct for any watch at the same
+position, however late its request arrived. Watches of the same keys soon converge on the same
+position, because they receive the same responses. Byte-identical requests are therefore decoded
+once, wait once and get the same response.
 
-Rows are read as they are stored, past the locks of transactions: what these change is news when it
-is written.
+Rows are read as stored, ignoring transaction locks. A prepared write becomes a change event when it
+is applied.
 """
 
 import asyncio
@@ -71,29 +76,29 @@ from shardkv.util.singleflight import SingleFlight
 
 KEYS_BYTES_MAX: Final = 2 * MIB
 KEY_OVERHEAD_BYTES: Final = 150
-"""What remembering a key takes besides the key."""
+"""Memory used by one tracked key, in addition to the key itself."""
 VALUES_BYTES_MAX: Final = 1 * MIB
-"""Of one answer. With the keys, and the largest value, it is no larger than a body may be."""
+"""Limit on the values in one response. With the keys and one maximal value, it fits in a body."""
 SHARED_BYTES_MAX: Final = 64 * KIB
-"""Of an answer that is kept for whoever else asks the same before the next batch."""
+"""Maximum size of a response that is cached for identical requests until the next batch."""
 ANSWERS_MAX: Final = 4_096
-"""What is known of so many questions at most: a group at rest has no next batch."""
+"""Maximum number of cached responses. An idle group has no next batch to clear the cache."""
 UNASKED_SECONDS: Final = 60.0
 BARRIER_SECONDS: Final = 1.5
 QUESTIONS_MAX: Final = 4_096
-"""Open questions of one node."""
+"""Maximum number of pending requests per node."""
 KNOWN_BYTES_MAX: Final = 1 * KIB
-"""A question that is no longer is read once for all that come with the same bytes."""
+"""Maximum size of a request whose decoded form is cached."""
 
 Changed = tuple[ShardId, bytes]
-"""A key, and its shard."""
+"""A changed key with its shard."""
 
 
 class RecentChanges:
-    """Which keys changed last, and with which entry (pure).
+    """A bounded record of the most recently changed keys and the log index of each change.
 
     Args:
-        since: Everything that changes behind this entry will be noted.
+        since: The index after which every change will be recorded.
     """
 
     def __init__(
@@ -102,10 +107,10 @@ class RecentChanges:
         self.since = since
         self._keys_max = keys_max
         self._bytes_left = bytes_max
-        self._last: OrderedDict[Changed, Index] = OrderedDict()  # the oldest change first
+        self._last: OrderedDict[Changed, Index] = OrderedDict()  # oldest change first
 
     def note(self, index: Index, changed: Iterable[Changed]) -> None:
-        """These keys changed with the entry at `index`, or not long before it."""
+        """Record that these keys changed at or shortly before `index`."""
         last = self._last
         for each in changed:
             if each in last:
@@ -118,7 +123,7 @@ class RecentChanges:
             self._bytes_left += len(key) + KEY_OVERHEAD_BYTES
 
     def behind(self, index: Index) -> Iterator[tuple[Changed, Index]]:
-        """What changed behind an entry, the newest first; all of it if `since <= index`."""
+        """Yield the changes after `index`, newest first. They are complete if `since <= index`."""
         for each in reversed(self._last):
             at = self._last[each]
             if at <= index:
@@ -127,7 +132,7 @@ class RecentChanges:
 
 
 class _Waiter:
-    """A question that waits for a change."""
+    """A request that is waiting for a change."""
 
     __slots__ = ("future", "key", "shards", "whole")
 
@@ -145,8 +150,11 @@ class _Waiter:
 
 
 class _WaiterIndex:
-    """Who waits, found by the keys that change: one look-up for each length of their prefixes, and
-    not one comparison for each of them."""
+    """Waiting requests, indexed by key or prefix.
+
+    Finding the waiters for a changed key takes one lookup per distinct prefix length instead of one
+    comparison per waiter.
+    """
 
     def __init__(self) -> None:
         self._whole: dict[bytes, dict[_Waiter, None]] = {}
@@ -185,14 +193,14 @@ class _WaiterIndex:
 
 
 class _OwnershipStamp(NamedTuple):
-    """What tells that a shard came or left."""
+    """A value that changes whenever a shard arrives or leaves."""
 
     number: int
     moving: tuple[tuple[ShardId, Phase], ...]
 
 
 class ChangeFeed:
-    """What one group's replica tells watches while it leads."""
+    """The change feed of one group, which this replica serves while it is the leader."""
 
     def __init__(self, server: GroupServer) -> None:
         self.server = server
@@ -200,19 +208,22 @@ class ChangeFeed:
         self._memory: RecentChanges | None = None
         self._waiting = _WaiterIndex()
         self._stands = _OwnershipStamp(0, ())
-        self._asked = 0.0  # when, by the loop's clock
-        self._hurries = 0  # how often all who waited were to be answered
+        self._asked = 0.0  # loop time of the last request
+        self._hurries = 0  # number of calls to `hurry`
         self._answers: dict[tuple[bytes, bool, tuple[WatchPosition, ...]], bytes] = {}
-        """What was answered since the last batch: all who ask the same share it. Empty: there is
-        nothing to tell yet."""
+        """Responses computed since the last batch, shared by identical requests. An empty value
+        means that there are no changes yet.
+        """
         self._by_epoch: dict[Shards, Sequence[tuple[Shards, int | Answer]]] = {}
         server.rsm.listen(self._check_leadership)
 
-    # While the group's log is applied
+    # Hooks for applying the log
 
     def noted(self, rows: Rows, index: Index) -> None:
-        """A batch that ends with the entry at `index` was applied, and wrote these rows. They are
-        stored before anybody whom this wakes looks at them."""
+        """Record the rows written by an applied batch that ends at `index`.
+
+        The rows are stored before any waiter that this wakes can read them.
+        """
         assert self._memory is not None, "the callback is registered only while changes are tracked"
         if not self._waiting and self._loop.time() - self._asked > UNASKED_SECONDS:
             self.end()
@@ -225,11 +236,14 @@ class ChangeFeed:
         if stands != self._stands:
             self._stands = stands
             self._by_epoch.clear()
-            self._waiting.wake_all()  # some may have to ask elsewhere
+            self._waiting.wake_all()  # some watches may need a redirect
 
     def _changed(self, rows: Rows) -> Iterator[Changed]:
-        """The clients' keys among rows that were written, but for those of a copy that comes in:
-        who follows its shard lists it when it is there."""
+        """Yield the client keys among the written rows.
+
+        Rows of an incoming shard are skipped, because its watchers list it again after the
+        migration.
+        """
         machine = self.server.machine
         shards: dict[bytes, ShardId | None] = {}
         for key, _ in rows.writes():
@@ -253,14 +267,14 @@ class ChangeFeed:
         return _OwnershipStamp(machine.number, tuple(moving))
 
     def end(self) -> None:
-        """Forget everything, and answer everybody: this replica leads no more, or nobody asks."""
+        """Stop tracking and wake all waiters, because leadership was lost or no watch remains."""
         self._memory = self.server.rsm.noted = None
         self._answers.clear()
         self._by_epoch.clear()
         self._waiting.wake_all()
 
     def hurry(self) -> None:
-        """Answer every watch that waits, as if its time were over."""
+        """Complete every waiting request as if it had timed out."""
         self._hurries += 1
         self._waiting.wake_all()
 
@@ -268,10 +282,10 @@ class ChangeFeed:
         if self._memory is not None and not self.server.rsm.leads:
             self.end()
 
-    # Questions
+    # Requests
 
     async def answer(self, question: NewsQuestion) -> bytes:
-        """What changed behind the question's places, encoded; waits until something has."""
+        """Wait for changes after the request's positions, and return the encoded response."""
         server = self.server
         server.look_for(question.config_number)
         until, hurries = self._loop.time() + question.wait_ms / 1000, self._hurries
@@ -294,7 +308,7 @@ class ChangeFeed:
                 await self._wait_for_changes(question, until)
                 continue
             if len(self._answers) >= ANSWERS_MAX:
-                self._answers.clear()  # who waits looks again
+                self._answers.clear()  # waiting requests recompute their entries
             reply = self._look(question)
             if reply.rows or not all(isinstance(part.said, CaughtUp) for part in reply.parts):
                 body = encode_feed_reply(reply)
@@ -308,7 +322,7 @@ class ChangeFeed:
         return self._elsewhere()
 
     def _elsewhere(self) -> bytes:
-        """This replica does not lead."""
+        """Return the response of a replica that is not the leader."""
         leader = self.server.leader()
         address = "" if leader is None else leader.address
         return encode_feed_reply(
@@ -316,12 +330,14 @@ class ChangeFeed:
         )
 
     async def change_of(self, key: bytes, until: float) -> None:
-        """Return when a key may have changed, or who serves it, and at `until` at the latest."""
+        """Wait until the key or its shard's owner may have changed, or until the deadline
+        `until`.
+        """
         self._remember()
         await self._wait(_Waiter(self._loop.create_future(), key, True, ()), until)
 
     async def _wait_for_changes(self, question: NewsQuestion, until: float) -> None:
-        """Return when there may be an answer, and at `until` at the latest."""
+        """Wait until the request may have changes to report, or until the deadline `until`."""
         shards = chain.from_iterable(place.shards for place in question.places)
         future = self._loop.create_future()
         await self._wait(_Waiter(future, question.prefix, question.whole, shards), until)
@@ -336,7 +352,7 @@ class ChangeFeed:
             self._waiting.remove(waiter)
 
     def _remember(self) -> RecentChanges:
-        """The memory, which begins now if there is none."""
+        """Return the recent changes, and start tracking them if necessary."""
         self._asked = self._loop.time()
         if self._memory is None:
             self._memory = RecentChanges(self.server.replica.applied)
@@ -345,7 +361,7 @@ class ChangeFeed:
         return self._memory
 
     def _look(self, question: NewsQuestion) -> ChangeFeedReply:
-        """The answer as of now, in one step of the loop."""
+        """Build the response from the current state, without yielding to the event loop."""
         machine, memory = self.server.machine, self._remember()
         parts: list[ShardChanges] = []
         begins: dict[ShardId, Index] = {}
@@ -366,8 +382,10 @@ class ChangeFeed:
         return ChangeFeedReply(Status.ANSWERED, number, address, applied, tuple(parts), rows)
 
     def _epochs(self, shards: Shards) -> Sequence[tuple[Shards, int | Answer]]:
-        """These shards by their epochs, or by why this group says nothing of them. That changes
-        only when one comes or leaves (`_stands`), so it is looked up once until then."""
+        """Group shards by epoch, or by rejection if they are not served here.
+
+        The result is cached until a shard arrives or leaves (`_stands`).
+        """
         known = self._by_epoch.get(shards)
         if known is not None:
             return known
@@ -388,7 +406,9 @@ class ChangeFeed:
     def _rows(
         self, memory: RecentChanges, question: NewsQuestion, begins: dict[ShardId, Index]
     ) -> tuple[Index, tuple[Listed, ...]]:
-        """Up to where the answer goes, and its rows, the oldest change first."""
+        """Return the index up to which the response is complete, and its rows, oldest change
+        first.
+        """
         applied = self.server.replica.applied
         if not begins:
             return applied, ()
@@ -416,7 +436,8 @@ class ChangeFeed:
             value, version = decode_row(row_key, data)
             assert value is not None, "a stored row always has a value"
             fits = len(value) <= room
-            room = room - len(value) if fits else -1  # none overtakes one that has to be read
+            # omit all later values too, to preserve the order
+            room = room - len(value) if fits else -1
             yield Listed(key, version, value if fits else None)
 
 
@@ -424,11 +445,11 @@ _known = lru_cache(maxsize=64)(decode_feed_request)
 
 
 class ChangeFeedService:
-    """Hands each question for news to the replica of the group that it names."""
+    """Routes each change feed request to the local replica of its group."""
 
     def __init__(self, transport: Transport, service: StoreService) -> None:
         self.questions = 0
-        """Those that are open."""
+        """The number of pending requests."""
         self._service = service
         self._news: dict[GroupId, ChangeFeed] = {}
         self._waiting: SingleFlight[bytes, bytes] = SingleFlight()
@@ -436,7 +457,7 @@ class ChangeFeedService:
         transport.serve(CHANGE_FEED, self.poll)
 
     async def poll(self, body: bytes) -> bytes:
-        """Answer a watch."""
+        """Handle a watch's long poll."""
         try:
             question = _known(body) if len(body) <= KNOWN_BYTES_MAX else decode_feed_request(body)
             if not self.has_room:
@@ -459,26 +480,26 @@ class ChangeFeedService:
 
     @property
     def has_room(self) -> bool:
-        """Whether one more question may wait."""
+        """Whether the node can accept another pending request."""
         return self.questions < QUESTIONS_MAX
 
     def of(self, gid: GroupId) -> ChangeFeed | None:
-        """What this node's replica of a group tells; None: it has none."""
+        """Return the change feed of a group, or None if this node has no replica of it."""
         server = self._service.groups.get(gid)
         if server is None or self._closed:
             return None
         news = self._news.get(gid)
-        if news is None or news.server is not server:  # the replica began anew
+        if news is None or news.server is not server:  # the replica was re-created
             news = self._news[gid] = ChangeFeed(server)
         return news
 
     def hurry(self) -> None:
-        """The users have changed: answer every watch that waits, since answers are judged anew."""
+        """Complete every waiting request, so that it is authorized against the new user table."""
         for news in self._news.values():
             news.hurry()
 
     def close(self) -> None:
-        """Answer everybody who waits, that they may ask elsewhere."""
+        """Complete every waiting request, so that its client can switch to another node."""
         self._closed = True
         for news in self._news.values():
             news.end()

@@ -1,8 +1,9 @@
-"""Says which file a chunk is of, so that a limited user reads it only with a right to that file.
+"""Lookup of the file that a chunk belongs to, for authorizing chunk reads by restricted users.
 
-The chunk's key has only the file's id. Its name stands in the *record*, which lies in some other
-shard (`shardkv/protocol/files.py`). The record is there before the file is seen, and until its last
-chunk is gone. Only who may write that file replaces it. So a node reads it once.
+A chunk's key contains only the file ID. The file's name is in its *record*, which may be in any
+shard (`shardkv/protocol/files.py`). The record exists from before the file is visible until its
+last chunk is deleted, and only a user who may write the file can replace it. A node can therefore
+read it once and cache the name.
 """
 
 import asyncio
@@ -17,28 +18,30 @@ from shardkv.protocol.files import decode_record, record_key_of
 from shardkv.util.singleflight import SingleFlight
 
 ASK_SECONDS: Final = 0.5
-"""A frame waits for the answer, and its client counts on one within a second."""
+"""Timeout of a lookup. A frame waits for it, and the client expects a response within 1 second."""
 ASKED_MAX: Final = 64
-"""Records that are read for one frame; the chunks of others are asked for again."""
+"""Maximum number of records read per frame. Reads of other files' chunks are retried."""
 KNOWN_MAX: Final = 4_096
 NO_FILE: Final = b""
-"""In the place of a name: there is no record, so no head names this chunk."""
+"""Returned instead of a name if there is no record, so that no file head refers to the chunk."""
 
 
 class ChunkOwners:
-    """Of one node.
+    """A node's cache of the file name for each chunk.
 
     Args:
-        clerk: The node's client for this.
+        clerk: Returns the client that reads the records.
     """
 
     def __init__(self, clerk: Callable[[], Clerk]) -> None:
         self._clerk = clerk
-        self._known: dict[bytes, bytes] = {}  # by the key of the record
+        self._known: dict[bytes, bytes] = {}  # record key -> file name
         self._asking: SingleFlight[bytes, bytes | None] = SingleFlight()
 
     async def of(self, chunks: Iterable[bytes]) -> list[bytes | None]:
-        """The key of each one's file, or `NO_FILE`; None: nobody says in time."""
+        """Return the key of each chunk's file, `NO_FILE`, or None if the lookup did not
+        complete.
+        """
         records = [record_key_of(chunk) for chunk in chunks]
         names = {record: self._known.get(record) for record in records}
         asked = [record for record in names if not names[record]][:ASKED_MAX]

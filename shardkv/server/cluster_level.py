@@ -1,14 +1,16 @@
 """Raise the cluster's feature level once every node reads a newer command format.
 
 The controller records the level (`shardctrler/feature_level.py`), and each group follows it
-(`feature_levels.py`). Because it is recorded, a group can follow while some nodes are down.
+(`feature_levels.py`). Because the level is recorded, a group can follow it while some nodes are
+down.
 
 Invariant: every node that was registered when level L was recorded had reported that it reads
-format L. The record is written with a compare-and-swap on the directory, so a node either was asked
-or registered afterwards. In the second case, every view that lists the node also carries the level.
+format L. The record is written with a compare-and-swap on the directory, so each node either was
+queried or registered afterward. In the second case, every view that lists the node also carries the
+level.
 
 The process that bootstraps a cluster records the level before the first configuration, while all
-nodes are known to be up. Nodes leave the level alone until that configuration exists, because an
+nodes are known to be up. Nodes do not change the level until that configuration exists, because an
 older node may not have registered yet. From then on, they raise it after an upgrade.
 """
 
@@ -39,29 +41,29 @@ log = logging.getLogger("shardkv.levels")
 
 ASK_SECONDS: Final = 0.5
 RETRY_SECONDS: Final = 1.0
-"""The pause between two attempts to raise a level that is held back."""
+"""Interval between attempts to raise a level that some node is blocking."""
 BOOTSTRAP_SECONDS: Final = 10.0
 """How long a bootstrap waits for a node that does not report its format."""
 _ATTEMPTS_WITHOUT_CONFLICT: Final = 2
 """One attempt creates the record and the next one raises it."""
 
 Formats = Mapping[str, int | None]
-"""The newest format that each node reads, or None if the node did not answer."""
+"""The newest format that each node reads, or None if the node did not respond."""
 
 
 async def handle_format_query(_: bytes) -> bytes:
-    """Answer `SPEAKS`."""
+    """Handle `SPEAKS` by returning the newest format that this node reads."""
     return pack((1, NEWEST_FORMAT))
 
 
 async def formats_of(
     transport: Transport, nodes: Mapping[str, str], seconds: float = ASK_SECONDS
 ) -> Formats:
-    """Ask nodes, given by name and client address, which format they read."""
+    """Query nodes, given by name and client address, for the newest format that they read."""
     asked = [_format_at(transport, Address(address), seconds) for address in nodes.values()]
     formats = dict(zip(nodes, await asyncio.gather(*asked), strict=True))
     for address, count in Counter(nodes.values()).items():
-        if count > 1:  # a node has taken over the address of a lost one, and speaks only for itself
+        if count > 1:  # a node reuses a lost node's address, and responds only for itself
             status = await ask(transport, address, STATUS, NodeStatus, seconds=seconds)
             for node in nodes:
                 if nodes[node] == address and (status is None or status.node != node):
@@ -81,7 +83,7 @@ async def _format_at(transport: Transport, address: Address, seconds: float) -> 
 
 
 def held_back_by(formats: Formats, level: int) -> str:
-    """Describe the nodes that hold back `level` and what to do about them; "" if none does."""
+    """Describe the nodes that block `level` and what to do about them, or return "" if none do."""
     return "; ".join(
         f"{node} is down or unreachable, so its version is unknown: start it, or run "
         f"`shardkv ctl forget {node}` if it is permanently lost"
@@ -109,15 +111,16 @@ async def raise_cluster_level(
     unregistered: Mapping[str, str],
     pause: Callable[[], float] = lambda: 0.0,
 ) -> tuple[View, Formats]:
-    """Record the newest format that every node reads, provided that every node answers.
+    """Record the newest format that every node reads, provided that every node responds.
 
     Args:
-        unregistered: Nodes to ask in addition to those that the controller knows.
-        pause: Returns the seconds to wait after a conflict. A failed compare-and-swap also changes
-            the directory, so concurrent callers need random pauses to let one of them succeed.
+        unregistered: Nodes to query in addition to those that the controller knows.
+        pause: Returns the backoff in seconds after a conflict. A failed compare-and-swap also
+            changes the directory, so concurrent callers need random backoff for one of them to
+            succeed.
 
     Returns:
-        The resulting view, and the answers that keep its level below `NEWEST_FORMAT`, if any do.
+        The resulting view, and the nodes' formats if they keep its level below `NEWEST_FORMAT`.
 
     Raises:
         ShardCtrlerError: The controller is unavailable.
@@ -155,15 +158,15 @@ async def record_first_level(
     while True:
         _, formats = await raise_cluster_level(client, transport, nodes)
         if None not in formats.values() or loop.time() >= deadline:
-            return  # the nodes report and retry whatever is still held back
+            return  # if the level is still blocked, the nodes report it and retry
         await asyncio.sleep(ASK_SECONDS)
 
 
 class ClusterLevel:
-    """One node's knowledge of the cluster's level, and its task that raises the level.
+    """A node's view of the cluster's feature level, and the task that raises the level.
 
     Args:
-        leads: Whether this node leads any group. Other nodes leave the polling to those that do.
+        leads: Returns whether this node leads any group. Only such nodes poll the others.
     """
 
     def __init__(
@@ -180,7 +183,7 @@ class ClusterLevel:
         self._leads = leads
         self._rng = rng
         self._one_attempt = asyncio.Lock()
-        self._read: View | None = None  # by the last attempt; it may be ahead of the feed
+        self._read: View | None = None  # from the last attempt; it may be ahead of the feed
         self._formats: Formats = {}
         self._logged = ""
         self._closed = False
@@ -239,7 +242,7 @@ class ClusterLevel:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _is_still_held_back(self) -> bool:
-        """Poll one node that held the level back, so that a long upgrade costs few calls."""
+        """Poll only one node that blocked the level, so that a long upgrade costs few RPCs."""
         view = self.view
         nodes = {} if view is None else nodes_in(view)
         for node, found in self._formats.items():

@@ -1,8 +1,8 @@
-"""Configurations as a node learns them: one watch on the controller for all of its groups.
+"""The configuration feed: one watch on the controller, shared by all groups on a node.
 
-The watch is a long poll: the controller answers when there is news, or after a while. When it
-fails the node asks with full jitter until it gets through again. A group that is asked about a
-number it does not know calls `look`, and the question is put at once.
+The watch is a long poll that the controller completes when something changes or the poll times out.
+After a failure, the node retries with full-jitter backoff. A group that sees an unknown
+configuration number in a request calls `look`, which queries the controller immediately.
 """
 
 import asyncio
@@ -23,39 +23,42 @@ from shardkv.util.backoff import Backoff
 log = logging.getLogger("shardkv.feed")
 
 CONFIGS_MAX: Final = 256
-"""How many configurations are kept, so that a group which lags asks for each only once."""
+"""Maximum number of cached configurations, so that a lagging group fetches each only once."""
 WATCH_SECONDS: Final = 2.0
-"""How long the controller holds one poll. This also bounds how long a hung leader or a lost reply
-delays a change of configuration or permissions: the poll times out one second later. A shorter poll
-would multiply the messages of an idle cluster."""
+"""How long the controller holds one poll.
+
+The poll times out 1 second later, which bounds how long a hung leader or a lost reply can delay a
+change of configuration or permissions. A shorter poll would multiply the traffic of an idle
+cluster.
+"""
 SILENT_SECONDS: Final = 10.0
 _AT_ONCE_SECONDS: Final = 0.1
 
 
 class Controller(Protocol):
-    """The shard controller, as a client of it sees it. A `ShardCtrlerError` means "later"."""
+    """The client interface of the shard controller. Any `ShardCtrlerError` can be retried."""
 
     async def newest(self) -> View:
-        """The newest configuration and where everybody is now, linearizably."""
+        """Return the latest configuration and node directory, with a linearizable read."""
         ...
 
     async def config(self, number: ConfigNumber) -> ShardConfig:
-        """One configuration of the history."""
+        """Return a configuration from the history."""
         ...
 
     async def watch(self, seen: View, *, seconds: float) -> View:
-        """Something newer than `seen`, as soon as there is; after `seconds` what there is."""
+        """Wait for a view newer than `seen`. After `seconds`, return the current view."""
         ...
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class ConfigFeed:
-    """What this node knows of configurations. `start` it; it asks until `close`."""
+    """This node's view of the configurations, kept up to date from `start` until `close`."""
 
     def __init__(self, controller: Controller, rng: Random) -> None:
         self.view: View | None = None
         self.heard_at = -inf
-        """When the controller answered last, in loop seconds."""
+        """The loop time of the controller's last response, in seconds."""
         self._controller = controller
         self._backoff = Backoff(rng)
         self._configs: dict[ConfigNumber, ShardConfig] = {}
@@ -65,11 +68,11 @@ class ConfigFeed:
 
     @property
     def number(self) -> ConfigNumber:
-        """Of the newest configuration known here; 0 before the first answer."""
+        """The number of the latest known configuration, or 0 before the first response."""
         return ConfigNumber(0) if self.view is None else self.view.config.number
 
     def is_answered(self) -> bool:
-        """Whether the controller has answered this node lately."""
+        """Return whether the controller has responded within the last `SILENT_SECONDS`."""
         return asyncio.get_running_loop().time() - self.heard_at < SILENT_SECONDS
 
     def start(self) -> None:
@@ -81,22 +84,22 @@ class ConfigFeed:
         await cancel_and_wait(self._following, self._looking)
 
     def listen(self, listener: Callable[[], None]) -> None:
-        """Call `listener` at each news."""
+        """Call `listener` whenever the view changes."""
         self._listeners.append(listener)
 
     def unlisten(self, listener: Callable[[], None]) -> None:
-        """Call it no more; the feed outlives its listeners."""
+        """Remove a listener. This is necessary because the feed outlives its listeners."""
         self._listeners.remove(listener)
 
     def look(self) -> None:
-        """Ask at once: somebody knows a configuration that this node does not."""
+        """Query the controller now, because a client or peer knows a newer configuration."""
         if self._looking is None or self._looking.done():
             self._looking = start_background_task(
                 self._look(), "failed to fetch the latest configuration"
             )
 
     async def config(self, number: ConfigNumber) -> ShardConfig | None:
-        """One configuration of the history; None while the controller does not answer."""
+        """Return a configuration from the history, or None if the controller is unavailable."""
         known = self._configs.get(number)
         if known is None:
             try:
@@ -109,17 +112,17 @@ class ConfigFeed:
         return known
 
     def kept(self, number: ConfigNumber) -> ShardConfig | None:
-        """One configuration of the history, if it is kept here: nobody is asked."""
+        """Return a cached configuration, or None, without querying the controller."""
         return self._configs.get(number)
 
     def members(self, gid: GroupId) -> tuple[Address, ...]:
-        """Where a group's members take calls, as far as is known now; () if nothing is."""
+        """Return the last known client addresses of a group's members, or () if there are none."""
         if self.view is None:
             return ()
         return tuple(Address(member.address) for member in self.view.members(gid))
 
     def address(self, gid: GroupId, node: NodeId) -> str:
-        """Where one member takes calls; "" if that is not known."""
+        """Return the client address of one member, or "" if it is unknown."""
         if self.view is None:
             return ""
         for member in self.view.members(gid):
@@ -141,7 +144,7 @@ class ConfigFeed:
                 if self._adopt(view) or loop.time() - asked > _AT_ONCE_SECONDS:
                     self._backoff.reset()
                     continue
-                # An overloaded controller does not hold watches: poll.
+                # An overloaded controller returns immediately, so poll with backoff.
             except ShardCtrlerError as error:
                 log.debug("the controller is not responding: %s", error)
             await asyncio.sleep(self._backoff.next())
@@ -149,18 +152,18 @@ class ConfigFeed:
     async def _look(self) -> None:
         try:
             self._adopt(await self._controller.newest())
-        except ShardCtrlerError as error:  # who asked will ask again
+        except ShardCtrlerError as error:  # the request that triggered this will be retried
             log.debug("the controller is not responding: %s", error)
 
     def _adopt(self, view: View) -> bool:
-        """Whether it is news."""
+        """Adopt `view` if it is newer than the current one, and return whether it was."""
         before = self.view
         if before is not None and (
             view.config.number < before.config.number
             or view.directory.version < before.directory.version
             or view == before
         ):
-            return False  # overtaken on its way, or known
+            return False  # an outdated or unchanged view
         self.view = view
         self._remember(view.config)
         for listener in list(self._listeners):

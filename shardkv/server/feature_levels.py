@@ -3,20 +3,21 @@
 A group's *feature level* is the newest command format that it accepts (`OwnedShards.level`); see
 docs/design/commands.md for the formats. A replica stops at a command that it cannot read.
 
-Invariant: every member of a group reads the group's level. Two rules maintain it.
+Invariant: every member of a group supports the group's level. Two rules maintain it.
 
 1. The leader proposes `Raise` up to the cluster's level (`cluster_level.py`). Every node that was
-   registered when that level was recorded reads it, so members that are down hold nothing back. A
-   member that answers with an older format does: it was downgraded, or an older leader added it.
-2. The leader adds a member only after that node has reported that it reads both the group's level
-   and the cluster's. This covers the nodes that registered after the level was recorded.
+   registered when that level was recorded supports it, so members that are down do not block the
+   change. A member that reports an older format does block it: that node was downgraded, or an
+   older leader added it.
+2. The leader adds a member only after that node has reported support for both the group's level and
+   the cluster's. This covers the nodes that registered after the level was recorded.
 
-A shard may arrive from a group whose level is above the cluster's: that group was restored from a
-backup, or an older version raised it after asking every node. The receiving group then follows
-unless some node answers with an older format. Otherwise, no shard could migrate while a node is
-down. A shard whose rows need a level is only accepted at that level (`Chunk`).
+A shard may arrive from a group whose level is above the cluster's, because that group was restored
+from a backup or an older version raised its level after querying every node. The receiving group
+then follows, unless some node reports an older format. Without this rule, no shard could migrate
+while a node is down. A shard whose rows require a level is accepted only at that level (`Chunk`).
 
-A node that is downgraded afterwards stops its replicas of the group, whose rows record the level.
+A node that is downgraded afterward stops its replicas of the group, whose rows record the level.
 """
 
 import asyncio
@@ -44,9 +45,9 @@ from shardkv.statemachine.store_machine import StoreMachine
 log = logging.getLogger("shardkv.levels")
 
 REACH_SECONDS: Final = 0.5
-"""How long a request waits for the level. Its client expects an answer within a second."""
+"""How long a request waits for the level. Its client expects a response within 1 second."""
 CONFIRM_SECONDS: Final = REACH_SECONDS / 2
-"""How long the leader waits for members whose silence holds nothing back."""
+"""How long the leader waits for members that do not block the level by being unresponsive."""
 _IN_PROGRESS: Final = "the feature level is being raised; retry"
 
 
@@ -70,10 +71,12 @@ class FeatureLevelUpgrader:
         self._follow_if_behind()
 
     async def reach(self, level: int, *, is_known: bool = False) -> str:
-        """Return "" once the group is at `level`, or after `REACH_SECONDS` the reason it is not.
+        """Return "" once the group is at `level`, or after `REACH_SECONDS` the reason that it is
+        not.
 
         Args:
-            is_known: Another group is at this level, so nodes that are down do not hold it back.
+            is_known: Whether another group is at this level, so that nodes that are down do not
+                block it.
         """
         if self._machine.level >= level:
             return ""
@@ -87,14 +90,15 @@ class FeatureLevelUpgrader:
         return "" if self._machine.level >= level else self._trouble
 
     async def check_new_members(self, nodes: Sequence[str]) -> None:
-        """Check that these nodes may become members. Add them without awaiting anything else.
+        """Check that these nodes may become members. The caller must add them before its next
+        `await`.
 
         Raises:
             Refused: FAILED_PRECONDITION if a node is too old, ABORTED if its version is unknown.
         """
         view = self._cluster.view
         if not nodes or (self._machine.config is None and (view is None or not view.config.number)):
-            return  # during a bootstrap, the level is chosen afterwards to suit all nodes
+            return  # during a bootstrap, the level is chosen later to suit all nodes
         known = {} if view is None else nodes_in(view)
         for node in nodes:
             if node not in known:

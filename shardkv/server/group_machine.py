@@ -1,4 +1,4 @@
-"""A group's state machine on one replica. It tells those who listen what the log has changed."""
+"""The replicated state machine of a store group, with notifications of applied changes."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -14,11 +14,11 @@ from shardkv.statemachine.store_machine import StoreMachine
 
 
 class GroupStateMachine(ReplicatedStateMachine):
-    """The replicated state machine of a group of the store.
+    """Runs a `StoreMachine` on one replica and notifies listeners of what the log changes.
 
     Args:
-        services: The node's; None: as they are by default.
-        tracer: As in `ReplicatedStateMachine`.
+        services: The node's services. If None, the defaults are used.
+        tracer: See `ReplicatedStateMachine`.
     """
 
     def __init__(
@@ -31,28 +31,31 @@ class GroupStateMachine(ReplicatedStateMachine):
         give_way = services.give_way
         super().__init__(machine, late_seconds=LATE_SECONDS, give_way=give_way, tracer=tracer)
         self._store = machine
-        self._level = machine.level  # as listeners know it
-        self._is_configured = False  # likewise
+        self._level = machine.level  # as last reported to listeners
+        self._is_configured = False  # as last reported to listeners
         self._meter = services.meter
         self._listeners: list[Callable[[], None]] = []
         self._times: list[Callable[[], None]] = []
         self.noted: Callable[[Rows, Index], None] | None = None
-        """Told of the rows that each batch has written, and of its last entry, while somebody
-        watches the group's keys (`change_feed.py`)."""
+        """Called with each batch's rows and last index while the group is watched
+        (`change_feed.py`).
+        """
         self.times_ends = False
-        """Whether it is measured how long this replica is busy with ending keys."""
+        """Whether to measure the time spent applying `Expire` commands."""
         self.ending_seconds = 0.0
-        """How long it was."""
+        """The total measured time spent applying `Expire` commands."""
         self.next_batch: list[asyncio.Future[None]] = []
-        """Each resolves when more has been applied."""
+        """Futures that resolve when the next batch has been applied."""
 
     def listen(self, listener: Callable[[], None]) -> None:
-        """Call `listener` whenever something may be due that was not before."""
+        """Call `listener` after each state change that may create background work."""
         self._listeners.append(listener)
 
     def listen_to_time(self, listener: Callable[[], None]) -> None:
-        """Call `listener` whenever the log has said what time it is in a shard, or a shard came
-        that has a clock (`StoreMachine.said`, `came`)."""
+        """Call `listener` when the log sets a shard's clock or a shard with a clock arrives.
+
+        The affected shards are in `StoreMachine.said` and `StoreMachine.came`.
+        """
         self._times.append(listener)
 
     def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
@@ -74,7 +77,7 @@ class GroupStateMachine(ReplicatedStateMachine):
         if not self.times_ends:
             return super()._carry_out(index, commands, rows)
         results: list[object] = []
-        for command in commands:  # others' come in the same entry
+        for command in commands:  # the entry may also contain client commands
             begun = self._meter.clock()
             results += super()._carry_out(index, (command,), rows)
             if isinstance(command, Expire):
@@ -107,6 +110,6 @@ class GroupStateMachine(ReplicatedStateMachine):
         self.changed()
 
     def changed(self) -> None:
-        """Something may be due now that was not before."""
+        """Notify the listeners that there may be new background work."""
         for listener in self._listeners:
             listener()

@@ -1,20 +1,21 @@
-"""What a leader leaves to the next one about sessions that nobody uses: since when (pure).
+"""Idle notes: how a leader passes the idle times of sessions on to its successor.
 
-A session is forgotten after half an hour of idleness, and few leaders of a group in trouble last
-for so long. So each writes down what it has seen. It must do so in words that every released
-version stores, hands on and otherwise leaves alone, since replicas of one group stay alike while a
-cluster is upgraded. Such words are there: **a note is a session, too**, which no client has.
+A session expires after 30 idle minutes, and the leaders of an unstable group rarely last that long.
+Each leader therefore records its observations in the log. The replicas of a group must stay
+identical during a rolling upgrade, so the record has to use commands that every released version
+stores and migrates without interpreting them. For this reason, **a note is itself a session**,
+which no client owns:
 
-- What it has answered are deletes that name a version which no key has. So they change nothing, and
-  are remembered all the same, each by its digest. Each stands for one idle session, and for the
-  last sequence that this one had used.
-- Its sequences begin where no client ever comes to, and tell the age of the shard
-  (`statemachine/idempotency.py`) since when all of these were idle.
+- Its commands are conditional deletes with a version that no key has. They change nothing, but the
+  session still records their digests. Each digest encodes one idle session and the last sequence
+  number that it used.
+- Its sequence numbers start in a range that no client reaches. They encode the shard age
+  (`statemachine/idempotency.py`) since which all of those sessions have been idle.
 
-A note can only be late, never wrong. A session's last sequence never falls, and its number is never
-given again. So one that stands where the note says has not been used since. If the note is lost its
-sessions count as used when the next leader comes. An older program that leads forgets it as any
-idle session.
+Invariant: a note can delay expiry, but never expires an active session. A session's last sequence
+number never decreases, and its ID is never reused. A session that is still at the position in the
+note has therefore not been used since. If a note is lost, the next leader treats its sessions as
+just used. A leader that runs an older version expires the note like any other idle session.
 """
 
 from collections.abc import Iterator, Sequence
@@ -27,30 +28,38 @@ from shardkv.protocol.files import HIDDEN
 from shardkv.types import SessionId, Version
 
 SessionPosition: TypeAlias = tuple[int, int]
-"""A session, and the last sequence that it has used."""
+"""A session ID and the last sequence number that the session used."""
 
 _AGE_ZERO: Final = 2**60
-"""The first sequence of a note that tells age 0. A client that writes a million times a second
-comes there after 36,000 years."""
+"""The first sequence number of a note for shard age 0.
+
+A client that writes a million times per second would reach it after 36,000 years.
+"""
 _NOTES: Final = _AGE_ZERO // 2
 
 
 def since(last: int) -> int | None:
-    """What a session's last sequence tells: the age of the shard in milliseconds, if it is a note;
-    else None. It may be below 0: a shard does not age all the time."""
+    """Return the shard age in ms that a note's last sequence number encodes, or None for other
+    sessions.
+
+    The age may be negative, because a shard does not age continuously.
+    """
     return None if last < _NOTES else (last - _AGE_ZERO) // SESSION_WINDOW
 
 
 def digest(stand: SessionPosition) -> bytes:
-    """By what a note knows that a session stands so."""
+    """Return the digest under which a note records this session position."""
     return _line(ShardId(0), SessionId(0), 0, 0, stand).digest
 
 
 def lines(
     shard: ShardId, note: SessionId, age: int, idle: Sequence[SessionPosition]
 ) -> Iterator[Mutation]:
-    """What to say in a session that was just opened, and becomes a note: that all of these were
-    idle since the shard had this age. At most `SESSION_WINDOW`."""
+    """Yield the commands that turn a newly opened session into a note.
+
+    The note records that all sessions in `idle`, at most `SESSION_WINDOW`, have been idle since the
+    shard's age was `age`.
+    """
     assert len(idle) <= SESSION_WINDOW, idle
     first = _AGE_ZERO + age * SESSION_WINDOW
     for at, stand in enumerate(idle):

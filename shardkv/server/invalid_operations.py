@@ -1,11 +1,11 @@
-"""Answer a frame in which only some operations are invalid.
+"""Handling of frames in which only some operations are invalid.
 
 The operations of a frame may come from unrelated callers, for example from all clients of a
-gateway. Each invalid operation is therefore answered with `BAD_COMMAND`, and the others run as if
-they had been sent alone. They pass through the same handler as any frame, including its permission
-checks. A frame with an invalid header, or without any valid operation, is refused as a whole.
+gateway. Each invalid operation therefore gets `BAD_COMMAND`, and the others run as if they had been
+sent alone. They pass through the same handler as any frame, including its permission checks. A
+frame with an invalid header, or without any valid operation, is rejected as a whole.
 
-This code runs only after a frame has failed to decode, so valid frames pay nothing for it.
+This code runs only after a frame has failed to decode, so it adds no cost to valid frames.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -43,7 +43,7 @@ class ValidPart(NamedTuple):
     is_valid: Sequence[bool]
     """One flag for each operation of the original frame."""
     epochs: Sequence[int]
-    """How many epochs the reply carries for each of them, if it carries any."""
+    """The number of epochs in the reply for each operation, if the reply carries any."""
 
     def full_reply(self, body: bytes) -> bytes:
         """Turn the reply to this part into a reply to the original frame."""
@@ -85,7 +85,7 @@ async def answer_valid_part(
     """Run the valid operations of a frame that failed to decode for the reason `why`.
 
     Raises:
-        Refused: The frame is invalid as a whole, and nothing was done.
+        Refused: The frame is invalid as a whole, and nothing was applied.
     """
     part = valid_part(method, body)
     if part is None:
@@ -94,7 +94,9 @@ async def answer_valid_part(
 
 
 def valid_part(method: str, body: bytes) -> ValidPart | None:
-    """Remove a frame's invalid operations. Return None unless it has both kinds."""
+    """Remove a frame's invalid operations. Return None unless it has both valid and invalid
+    ones.
+    """
     if len(body) > FRAME_BYTES_MAX:
         return None
     at = 4 if method == READ else 2  # The position of the operations among the fields.
@@ -118,7 +120,7 @@ def valid_part(method: str, body: bytes) -> ValidPart | None:
     has_bad_command = any(type(r) is bytes for r, ok in zip(rows, is_valid, strict=True) if not ok)
     if marks == [True] and method != KV and has_bad_command:
         # The client expects an epoch for each shard of a transaction, and their number is unknown.
-        # It splits a refused frame and sends the parts again.
+        # It splits a rejected frame and resends the parts.
         return None
     return ValidPart(method, frame_of(valid), is_valid, [1 if n is None else n for n in epochs])
 

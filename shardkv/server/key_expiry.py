@@ -1,45 +1,48 @@
-"""Ends keys whose time is over, and tells the time of each shard: for one group, on its leader.
+"""Key expiry on the leader: shard clocks, and proposing the deletion of expired keys.
 
-How a key ends is in `statemachine/ttl.py`: by the log alone. Here is who says it, and when:
+Keys expire only through the log, as described in `statemachine/ttl.py`. This module decides when
+the leader proposes those commands.
 
-- While shards here have keys that end, a timer looks four times a second. Without such keys there
-  is no timer, and an idle group costs what it did.
-- The leader proposes an `Expire` for some of the shards in which something is due, of as many keys
-  as can be looked at in some milliseconds. When it is applied the leader rests for as long as that
-  kept it busy. So where a million keys end in one minute, puts have half of the processor's time,
-  and wait for one such entry at most. Where a disk is slow the entries are few, and have more keys:
-  who waits for the disk anyway waits little longer. Else keys might come faster than they end.
-- *Grace.* Nothing is ended in the first seconds of a leadership, after a shard came in, or after a
-  look that came late. Whoever lives, and could not be heard before, can renew in that time.
-- A shard with keys that end hears the time once a minute at least, since that is what a group loses
-  whose replicas all start anew.
+- While any local shard has a clock, a timer checks for due keys four times per second. A group that
+  has never used TTLs has no timer and no added idle cost.
+- The leader proposes `Expire` for some of the shards with due keys, sized to take a few
+  milliseconds to apply. It then sleeps for as long as applying took. If a million keys expire
+  within a minute, other writes still get half of the CPU time and wait for at most one such entry.
+  With a slow disk, the leader uses fewer and larger entries. That adds little to a latency
+  dominated by the disk, and prevents keys from being created faster than they expire.
+- *Grace period.* No key expires in the first seconds after an election, after a shard arrives, or
+  after the timer fired late. A live client that could not reach the leader can renew its keys
+  during that time.
+- The time of a shard with TTLs is recorded at least once a minute, because the unrecorded time is
+  lost if all replicas of the group restart.
 
-An embedded store is one process, so nobody can be alive while it is closed. It needs no grace. Its
-entries also have the wall clock; what passed on that while the store was closed is added when it is
-opened. A wall clock that was set back adds nothing.
+An embedded store needs no grace period, because its clients run in the same process and cannot be
+alive while it is closed. Its entries also record the wall clock, and the time for which the store
+was closed is added when it is reopened. A wall clock that was set back adds nothing.
 
-**The clocks by which keys end** (`ShardClocks`) never run early. Nodes' clocks need not agree. Each
-shard has a clock of its own, in milliseconds, that lies in its rows. It may run late, but never
-early, however often its leader changes, and wherever it moves:
+**Shard clocks** (`ShardClocks`). Node clocks need not be synchronized. Each shard has its own
+clock, in milliseconds, stored in its rows. It may fall behind real time but never runs ahead,
+across any number of leader changes and migrations:
 
-1. *A node measures time with a steady clock* (`SteadyClock`): it adds what has passed since it
-   looked last, but half a second at most. So a clock that jumps, or a process that was stopped for
-   an hour, adds half a second.
-2. *A replica sets its anchor* where it applies a command that says the time, takes the shard in, or
-   loads its rows: the shard's time in the rows, and its own steady clock at that moment. It does so
-   even if that sets its reading back.
-3. *A leader may tell the time* once its first read barrier has passed: then it has applied all that
-   the leaders before it have said. Its reading is the time at the anchor and what it has measured
-   since. From then on its own commands do not set back what it reads: else each would cost the
-   clock the time that it took to be applied.
-4. *The leader says the time* with each command that gives a key a ttl or renews one, with each
-   `Expire`, and now and then.
+1. *A node measures elapsed time with a `SteadyClock`*, which advances by the time since its last
+   reading, but by at most 0.5 seconds. A clock jump, or a process that was paused for an hour,
+   therefore adds only 0.5 seconds.
+2. *A replica sets an anchor* when it applies a command that records the time, installs the shard or
+   loads its rows. The anchor pairs the shard time in the rows with the current steady clock. The
+   replica does this even if it moves its own reading backward.
+3. *A leader may read the clock* only after its first read barrier, when it has applied every time
+   recorded by earlier leaders. The reading is the anchor's time plus the time measured since. From
+   then on, the leader's own commands do not reset its anchor, because each would set the clock back
+   by its commit latency.
+4. *The leader records the time* with every command that sets or renews a TTL, with every `Expire`,
+   and periodically.
 
-Why nothing ends early. A command that gives a key its ttl says the time. Each replica that applies
-it anchors there, or at what was said later. Who ends the key is that same leader, whose clock ran
-on, or a later one, which applied the command before it could tell the time. Its anchor is at most
-the time said and what really passed since. So the whole ttl lies between the two, by a clock that
-at most drifts. Each jump of a clock takes half a second off, and no more.
+Invariant: no key expires early. The command that sets a TTL records the time, and every replica
+that applies it anchors at that time or at a later recorded one. The key is deleted either by the
+same leader, whose clock has kept running, or by a later leader, which applied the command before it
+could read the clock. That leader's anchor is at most the recorded time plus the real time elapsed
+since. The full TTL therefore passes between the write and the expiry, up to clock drift. Each clock
+jump shortens it by at most 0.5 seconds.
 """
 
 import asyncio
@@ -63,16 +66,16 @@ from shardkv.statemachine.ttl import NEVER
 from shardkv.types import Answer, Code
 
 LOOK_SECONDS: Final = 0.25
-"""How often the steady clock looks at its node's clock, while there are keys that end."""
+"""Interval at which the steady clock is read while any shard has a clock."""
 STEP_SECONDS_MAX: Final = 0.5
-"""It adds so much at a look, at most."""
+"""Maximum advance of the steady clock per reading."""
 
 
 class SteadyClock:
-    """Measures what has passed, by a clock that may jump. One for each node.
+    """Measures elapsed time from a node clock that may jump.
 
     Args:
-        now: The node's clock, in seconds.
+        now: Returns the node's clock in seconds.
     """
 
     def __init__(self, now: Callable[[], float]) -> None:
@@ -81,7 +84,9 @@ class SteadyClock:
         self._measured = 0.0
 
     def read(self) -> float:
-        """Seconds since it was made. To be asked every `LOOK_SECONDS`, or it runs late."""
+        """Return the seconds elapsed since creation. Call it every `LOOK_SECONDS`, or it falls
+        behind.
+        """
         now = self._now()
         self._measured += min(max(now - self._seen, 0.0), STEP_SECONDS_MAX)
         self._seen = now
@@ -89,57 +94,57 @@ class SteadyClock:
 
 
 class _Anchor(NamedTuple):
-    time: int  # of the shard, in ms
+    time: int  # shard time in ms
     steady: float
 
 
 class ShardClocks:
-    """What one replica knows of the clocks of its group's shards."""
+    """One replica's anchors for the clocks of its group's shards."""
 
     def __init__(self, steady: SteadyClock) -> None:
         self._steady = steady
         self._anchors: dict[ShardId, _Anchor] = {}
-        self._told: dict[ShardId, _Anchor] | None = None  # by which a leader tells the time
+        self._told: dict[ShardId, _Anchor] | None = None  # the leader's anchors; None otherwise
 
     def __bool__(self) -> bool:
-        """Whether any shard has a clock."""
+        """Return whether any shard has a clock."""
         return bool(self._anchors)
 
     @property
     def shards(self) -> Iterable[ShardId]:
-        """Those that have a clock."""
+        """The shards that have a clock."""
         return self._anchors
 
     @property
     def can_advance_time(self) -> bool:
-        """Whether this replica leads, and its first read barrier has passed."""
+        """Whether this replica is the leader and has passed its first read barrier."""
         return self._told is not None
 
     def said(self, times: Mapping[ShardId, int]) -> None:
-        """Commands were applied that said the time of these shards."""
+        """Anchor the clocks at the times recorded by newly applied commands."""
         steady = self._steady.read()
         for shard, time in times.items():
             self._anchors[shard] = _Anchor(time, steady)
 
     def came(self, times: Mapping[ShardId, int]) -> None:
-        """These shards came in, or their rows were loaded."""
+        """Anchor the clocks of shards that were just installed or loaded."""
         self.said(times)
         if self._told is not None:
             self._told.update({shard: self._anchors[shard] for shard in times})
 
     def lead(self) -> None:
-        """This replica leads, and its first read barrier has passed."""
+        """Allow clock readings, now that this leader has passed its first read barrier."""
         self._told = dict(self._anchors)
 
     def follow(self) -> None:
-        """It leads no more."""
+        """Disallow clock readings, because this replica is no longer the confirmed leader."""
         self._told = None
 
     def read(self, shard: ShardId, time: int = 0) -> int | None:
-        """What time it is in a shard, by this leader; None: it may not tell.
+        """Return a shard's current time in milliseconds, or None if this replica may not read it.
 
         Args:
-            time: By the shard's rows; the clock begins there if nobody has said the time yet.
+            time: The time in the shard's rows, at which the clock starts if it has no anchor yet.
         """
         if self._told is None:
             return None
@@ -156,34 +161,41 @@ GRACE_SECONDS: Final = 5.0
 SAY_SECONDS: Final = 60.0
 BIRTH_LOOK_SECONDS: Final = 0.005
 SHARDS_AT_ONCE: Final = 8
-"""In which keys are ended by one entry: one shard's keys do not wait for another's million."""
+"""Maximum number of shards per expiry entry. With several, one shard's backlog does not delay
+others.
+"""
 SHARD_KEYS_MIN: Final = 32
-"""Of so many keys an entry looks at in each shard, or it is of fewer shards: each costs a range of
-rows to look at, whatever is due there."""
+"""Minimum number of keys per shard in an expiry entry.
+
+A smaller entry covers fewer shards, because each shard costs a range scan however few keys are due.
+"""
 BUSY_SECONDS: Final = 0.01
-"""How long an entry that ends keys may keep the leader busy: puts wait for that. Where it takes
-longer the next one has half as many keys: the machine is slow, or others use it."""
+"""Target time for applying one expiry entry, during which other writes wait.
+
+If an entry takes longer, because the machine is slow or busy, the next has half as many keys.
+"""
 BUSY_SHARE: Final = 0.25
-"""Of the time that an entry takes in all, it may be so much where that is more."""
+"""The target is raised to this fraction of an entry's total latency if that is higher."""
 BUSY_SECONDS_MAX: Final = 0.05
 KEYS_MIN: Final = 64
 KEYS_MAX: Final = 2_048
 
 
 class TtlElapsed(NamedTuple):
-    """Of a key's life, in milliseconds of its shard's clock."""
+    """A key's TTL and its elapsed part, in milliseconds of the shard's clock."""
 
     ttl: int
     ms: int
-    """What has passed since it began."""
+    """The time since the TTL started."""
 
 
 class KeyExpirer:
-    """Of one replica.
+    """Maintains the shard clocks of one replica, and expires keys while it is the leader.
 
     Args:
-        now: The node's clock in seconds, which may jump; None: the loop's.
-        wall: The wall clock in milliseconds, for an embedded store; None: a node of a cluster.
+        now: Returns the node's clock in seconds, which may jump. Defaults to the event loop's
+            clock.
+        wall: Returns the wall clock in milliseconds for an embedded store. None for a cluster node.
     """
 
     def __init__(
@@ -202,16 +214,17 @@ class KeyExpirer:
         self._wall = wall
         self._steady = SteadyClock(now)
         self._clocks = ShardClocks(self._steady)
-        self._term = Term(0)  # in which this replica may tell the time
-        # Until when nothing ends, by the steady clock: in any shard, and in those that came in.
+        self._term = Term(0)  # the term in which this replica may read the clocks
+        # End of the grace period on the steady clock, for all shards and for each newly arrived
+        # one.
         self._calm = 0.0
         self._calm_in: dict[ShardId, float] = {}
-        self._said = 0.0  # when all shards heard the time last
+        self._said = 0.0  # when the time of all shards was last recorded
         self._looked = now()
         self._timer: asyncio.TimerHandle | None = None
         self._work: asyncio.Task[None] | None = None
         self._beginning: asyncio.Task[None] | None = None
-        self._keys = KEYS_MIN  # to look at in the next entry
+        self._keys = KEYS_MIN  # number of keys for the next expiry entry
         self.heard()
 
     def close(self) -> None:
@@ -221,10 +234,10 @@ class KeyExpirer:
             if task is not None:
                 task.cancel()
 
-    # What the log says
+    # Times recorded in the log
 
     def heard(self) -> None:
-        """Something was applied, or loaded, that says the time of shards."""
+        """Update the anchors after shard times were applied or loaded."""
         machine = self._machine
         came, machine.came = machine.came, {}
         said, machine.said = machine.said, {}
@@ -240,17 +253,21 @@ class KeyExpirer:
             self._timer = self._loop.call_later(LOOK_SECONDS, self._look)
 
     def _times(self, shards: Iterable[ShardId]) -> Mapping[ShardId, int]:
-        """What time it is in the shards by their rows; in an embedded store also what has passed
-        since that was said: while it was closed, above all."""
+        """Return the shard times stored in the rows.
+
+        An embedded store adds the wall time since they were recorded, which includes any time for
+        which it was closed.
+        """
         times = {}
         for shard in shards:
             lives = self._machine.lifetimes(shard)
             if lives is not None and lives.is_timed:
                 passed = self._wall() - lives.wall if self._wall is not None and lives.wall else 0
-                times[shard] = lives.time + max(passed - 1, 0)  # both are rounded
+                # allow for rounding in both readings
+                times[shard] = lives.time + max(passed - 1, 0)
         return times
 
-    # Who may tell the time
+    # Reading the clocks as the leader
 
     @property
     def _can_advance_time(self) -> bool:
@@ -261,10 +278,10 @@ class KeyExpirer:
         )
 
     async def ready(self) -> None:
-        """Return once this replica may tell the time.
+        """Wait until this replica may read the shard clocks.
 
         Raises:
-            RaftError: it does not lead, or cannot know it.
+            RaftError: This replica is not the leader, or cannot confirm that it is.
         """
         while not self._can_advance_time:
             if not self._rsm.leads:
@@ -279,7 +296,7 @@ class KeyExpirer:
                 raise NotLeader(self._replica.leader)
 
     async def _begin(self) -> None:
-        """Begin to tell the time: behind a read barrier of this very term, or not at all."""
+        """Enable clock readings if a read barrier completes within the current term."""
         self._clocks.follow()
         term = self._replica.core.term
         try:
@@ -288,7 +305,7 @@ class KeyExpirer:
             log.debug("group %d: cannot start the shard clocks yet: %s", self._machine.gid, error)
             return
         if self._rsm.leads and self._replica.core.term == term:
-            if self._clocks:  # else nobody has anything to renew
+            if self._clocks:  # otherwise there is nothing to renew
                 self._give_grace()
             self._clocks.lead()
             self._term = term
@@ -298,7 +315,7 @@ class KeyExpirer:
             self._calm = self._steady.read() + GRACE_SECONDS
 
     def _is_calm(self, shard: ShardId) -> bool:
-        """Whether keys of the shard may end: there was time to renew them."""
+        """Return whether the shard's grace period is over, so that its keys may expire."""
         now = self._steady.read()
         if now < self._calm:
             return False
@@ -311,19 +328,24 @@ class KeyExpirer:
         return True
 
     def time(self, shard: ShardId) -> int:
-        """What time it is in a shard. Only after `ready`, in the same turn of the loop."""
+        """Return a shard's time. Call it only after `ready`, in the same event loop iteration."""
         lives = self._machine.lifetimes(shard)
         time = self._clocks.read(shard, 0 if lives is None else lives.time)
         assert time is not None, "only a ready leader can read a shard clock"
         return time
 
     def _over(self, shard: ShardId) -> int:
-        """What is due by this time is over. A millisecond less than `time`: both that and the time
-        that a ttl began are rounded down, and no key may end the part of one too early."""
+        """Return the latest deadline that has certainly passed, which is `time` minus 1 ms.
+
+        Both the current time and the start of a TTL are rounded down, and a key must not expire
+        even a fraction of a millisecond early.
+        """
         return max(self.time(shard) - 1, 0)
 
     def timed(self, proposal: Proposal) -> Command:
-        """A command as it is logged: with the time, if it gives keys a ttl. As `time`."""
+        """Return the command to log, wrapped in `At` if it sets a TTL. Same precondition as
+        `time`.
+        """
         command = proposal.command
         if isinstance(command, Finish):
             shards = [command.shard] if self._machine.starts_ttls(command) else []
@@ -334,11 +356,14 @@ class KeyExpirer:
         times = tuple([(shard, self.time(shard)) for shard in shards])
         return At(times, self._wall_ms(), proposal.data)
 
-    # Who asks how long a key lives
+    # TTL queries
 
     async def end_if_due(self, keys: Sequence[tuple[ShardId, bytes]]) -> None:
-        """End those of these keys whose time is over: whoever asks for a key's life shall not see
-        it past its end. The log decides all the same, so everybody sees the same."""
+        """Expire those of the given keys that are due, so that a TTL query never sees an overdue
+        key.
+
+        The deletion still goes through the log, so all clients observe the same state.
+        """
         due: dict[ShardId, list[bytes]] = {}
         if not self._can_advance_time:
             return
@@ -352,7 +377,9 @@ class KeyExpirer:
             due = {shard: rest for shard, keys in due.items() if (rest := keys[PROLONG_KEYS_MAX:])}
 
     def left(self, shard: ShardId, key: bytes) -> TtlResult | Answer:
-        """How long a key still lives, by what is applied here; or why this group cannot say."""
+        """Return a key's remaining TTL from the applied state, or the reason that it cannot be
+        read.
+        """
         found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
         if isinstance(found, Answer):
             return found
@@ -366,8 +393,11 @@ class KeyExpirer:
         return TtlResult(row.version, min(max(life.due - now, 0), life.ttl), any_ends)
 
     def passed(self, shard: ShardId, key: bytes) -> TtlElapsed | None:
-        """How much of its life a key has behind it, by what is applied here; None: it stays, is
-        absent, or is not served here. So whoever leads next goes on where this leader was."""
+        """Return how much of a key's TTL has elapsed, according to the applied state.
+
+        The value is based on the shard's clock, so a new leader continues from it. Return None if
+        the key has no TTL, is absent or is not served here.
+        """
         found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
         life = None if isinstance(found, Answer) else found[1]
         if life is None:
@@ -381,7 +411,7 @@ class KeyExpirer:
     def _wall_ms(self) -> int:
         return 0 if self._wall is None else max(self._wall(), 0)
 
-    # What is due
+    # Background expiry
 
     def _look(self) -> None:
         self._timer = None
@@ -410,7 +440,7 @@ class KeyExpirer:
                 )
 
     def _due(self) -> list[ShardId]:
-        """Shards in which a key has to be looked at, those first that wait longest."""
+        """Return the shards that have keys to check, most overdue first."""
         waiting = []
         for shard in self._clocks.shards:
             lives = self._machine.lifetimes(shard)
@@ -431,7 +461,7 @@ class KeyExpirer:
             finally:
                 self._rsm.times_ends = False
             if not done:
-                return  # at the next look
+                return  # retry at the next timer tick
             took = self._rsm.ending_seconds - begun
             share = (self._loop.time() - asked) * BUSY_SHARE
             may_take = min(max(share, BUSY_SECONDS), BUSY_SECONDS_MAX)
@@ -442,7 +472,7 @@ class KeyExpirer:
             await asyncio.sleep(took)
 
     async def say(self) -> None:
-        """Say the time of all shards that have keys which end."""
+        """Record the current time of every shard that has keys with a TTL."""
         shards = [
             shard
             for shard in self._clocks.shards
@@ -452,12 +482,12 @@ class KeyExpirer:
             await self._expire(dict.fromkeys(shards, ()), 0)
 
     async def end_all(self, seconds: float) -> None:
-        """End what is due, for so long at most: an embedded store does before it is open."""
+        """Expire due keys for at most `seconds`. An embedded store calls this while opening."""
         begun = self._loop.time()
         while not self._can_advance_time and self._loop.time() - begun < seconds:
             try:
                 await self.ready()
-            except RaftError:  # it is about to lead: there is nobody else
+            except RaftError:  # the only voter is about to be elected
                 await asyncio.sleep(BIRTH_LOOK_SECONDS)
         while (
             self._can_advance_time

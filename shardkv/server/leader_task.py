@@ -1,4 +1,4 @@
-"""What the leader of a group does beside its log, and nobody else in the group."""
+"""Background tasks that run only on a group's leader."""
 
 import asyncio
 from collections.abc import Callable
@@ -12,17 +12,17 @@ def _nothing() -> None:
 
 
 class LeaderTask:
-    """A task that runs while this replica leads its group, and is begun anew after a failure.
+    """A task that runs while this replica leads its group, and is restarted if it fails.
 
-    An old leader may not know yet that there is another one. So two replicas may be at it at a
-    time, and what they do must be right all the same.
+    A deposed leader may not know about its successor yet. The task can therefore run on two
+    replicas at once, and must be safe in that case.
 
     Args:
-        begin: Makes the work. It is called once a leadership, so what the work keeps in variables
-            of its own begins with that.
-        without_it: What does not happen any more if it fails, for people.
-        ended: Called when the task has been cancelled: another leadership shall find nothing of
-            this one.
+        begin: Creates the coroutine. It is called anew for each period of leadership, so the
+            coroutine's local state does not carry over.
+        without_it: The message to log if the task fails.
+        ended: Called after the task is canceled, to clear state that must not survive into the next
+            period of leadership.
     """
 
     def __init__(
@@ -51,7 +51,9 @@ class LeaderTask:
             self._ended()
 
     async def close(self) -> None:
-        """End it for good. The replica may go on, and lead again."""
+        """Stop the task permanently, even if the replica keeps running and becomes the leader
+        again.
+        """
         self._closed = True
         task = self._task
         self._look()

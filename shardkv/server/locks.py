@@ -1,20 +1,22 @@
-"""The leader of a group tells whoever waits in a queue of keys when its turn comes.
+"""Lock queues: the leader notifies a waiting client when its key reaches the front.
 
-A lock is such a queue (`shardkv/client/recipes/lock_queue.py`). Its clients could list the keys and
-watch the one before theirs. Here one message does for both: it is sent beside the put of the
-client's own key, and is answered by the very entry that made this key the first.
+A lock is a queue of keys ordered by version (`shardkv/client/recipes/lock_queue.py`). A client
+could list the keys and watch its predecessor. This RPC replaces both steps. The client sends it
+concurrently with the put of its own key, and the leader responds as soon as it applies the entry
+that makes that key the first.
 
-**Why FIRST is true.** It is read from what is applied here, without a read barrier, so the state
-may be an old one; but it is one that the group was in. In that state the key is there, and none
-with a lower version. New keys get higher versions (`lock_queue.py`), so none ever comes before it.
-Whether the key is still there is for its owner to know, who renews it.
+**Why FIRST is correct.** The result comes from the applied state without a read barrier, so that
+state may be stale, but it is committed. In it, the key exists and no key in the queue has a lower
+version. New keys get higher versions (`lock_queue.py`), so none can ever precede it. The owner
+finds out whether its key still exists by renewing it.
 
-A key that is not there yet is looked for after each batch, for a moment. Then only a change of the
-key just before it is waited for: who leaves the queue wakes one, and not all.
+If the key does not exist yet, the leader checks for it after each applied batch for a short time.
+After that, it waits only for a change of the key's predecessor, so a release wakes one waiter
+instead of all.
 
-**The locks of a group** are found without a list of all keys (`locks_held`). Claims have a ttl, and
-their clients renew them at least once a minute. So each replica has seen all that are alive
-(`Lifetimes.claims`), but for the first minute after it was started.
+**Listing a group's locks** (`locks_held`) does not scan all keys. Claims have a TTL, and clients
+renew them at least once a minute. Except during the first minute after it starts, each replica has
+therefore seen every live claim (`TtlTable.claims`).
 """
 
 import asyncio
@@ -46,17 +48,18 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import Answer, Row
 
 APPEAR_SECONDS: Final = 1.0
-"""How long a key is looked for that is not there."""
+"""How long the leader waits for an absent key to be written."""
 KEYS_MAX: Final = 1_000
 BYTES_MAX: Final = 4 * MIB
-"""A longer queue is to be listed."""
+"""With `KEYS_MAX`, the limit on the queue size. A client must list a longer queue itself."""
 
 
 class QueueService:
-    """Answers for all groups of a node.
+    """Serves lock queue requests for all groups on a node.
 
     Args:
-        news: Knows who waits for changes of the groups' keys. Questions count among its own.
+        news: Provides change notifications. Queue requests count toward its limit on pending
+            requests.
     """
 
     def __init__(self, transport: Transport, news: ChangeFeedService) -> None:
@@ -65,7 +68,7 @@ class QueueService:
         transport.serve(QUEUE, self.queue)
 
     async def queue(self, body: bytes) -> bytes:
-        """Answer who waits in a queue."""
+        """Handle a request for a key's position in a lock queue."""
         try:
             question = decode_queue(body)
         except BadFrame as error:
@@ -83,7 +86,7 @@ class QueueService:
         return encode_standing(Status.ANSWERED, standing)
 
     async def _standing(self, news: ChangeFeed, question: QueueQuestion) -> QueueStatus:
-        """Where the key stands, as soon as it is the first or the time is over."""
+        """Return the key's status as soon as it is first in the queue or the request times out."""
         server = news.server
         server.look_for(question.config_number)
         shard = server.routing(question.key)
@@ -100,7 +103,7 @@ class QueueService:
         return QueueStatus.UNKNOWN
 
     async def _next_batch(self, server: GroupServer, until: float) -> None:
-        """Return when more has been applied, and at `until` at the latest."""
+        """Wait until the next batch is applied, or until the deadline `until`."""
         batch = self._loop.create_future()
         server.rsm.next_batch.append(batch)
         with suppress(TimeoutError):
@@ -109,8 +112,11 @@ class QueueService:
 
 
 def _before(server: GroupServer, shard: ShardId, question: QueueQuestion) -> QueueStatus | bytes:
-    """The key just before this one, by what is applied here; or where it stands, if there is none.
-    To be called in one step of the loop with what follows from it."""
+    """Return the row key of the key's predecessor in the applied state, or its status if it has
+    none.
+
+    The caller must act on the result within the same event loop iteration.
+    """
     machine = server.machine
     (span,) = machine.spans([shard], [None], question.prefix)
     if isinstance(span, Answer) or machine.first_locked([shard], [span]) is not None:
@@ -119,7 +125,7 @@ def _before(server: GroupServer, shard: ShardId, question: QueueQuestion) -> Que
     row_key = machine.extent(shard)[0] + DATA + question.key
     row = reader.get(row_key)
     if row is None:
-        return QueueStatus.ABSENT  # known without a walk over the queue, and over all that left it
+        return QueueStatus.ABSENT  # avoids scanning the queue and its tombstones
     (queue,) = heads(reader, [span], KEYS_MAX, BYTES_MAX, DATA_KEY_BYTES)
     if not queue.ended:
         return QueueStatus.UNKNOWN
@@ -129,7 +135,7 @@ def _before(server: GroupServer, shard: ShardId, question: QueueQuestion) -> Que
 
 
 def locks_held(machine: StoreMachine, rows: Reader) -> Iterator[LockInfo]:
-    """The locks whose claims lie in shards that are served here."""
+    """Yield the locks whose claims are in the shards served here."""
     for number in range(machine.nshards):
         shard = ShardId(number)
         lives = machine.lifetimes(shard)
@@ -143,7 +149,7 @@ def locks_held(machine: StoreMachine, rows: Reader) -> Iterator[LockInfo]:
             row, life = found
             name = lock_of(key)
             if life is None or name is None:
-                lives.claims.pop(key, None)  # it was released, or is no claim any more
+                lives.claims.pop(key, None)  # released, or no longer a claim
             else:
                 queues.setdefault(name, []).append(row)
         for name, claims in queues.items():

@@ -1,6 +1,6 @@
-"""What a node lends to everything that runs on it: one value, made once, before anything runs.
+"""Node-level dependencies that are injected into every group, created once at startup.
 
-A production process, an embedded store and a simulated node differ in these things alone.
+A production process, an embedded store and a simulated node differ only in these dependencies.
 """
 
 import asyncio
@@ -15,44 +15,49 @@ from shardkv.server.request_metrics import RequestMetrics
 
 
 class Tracing(Protocol):
-    """Spans of what one node does (`shardkv/node/tracing.py`)."""
+    """Creates the tracing spans of one node (`shardkv/node/tracing.py`)."""
 
     def begin(self, frame: Frame) -> Sequence[Any]:
-        """A clerk's frame came: a span for each of its operations that is traced."""
+        """Start a span for each traced operation of an incoming frame."""
         ...
 
     def end(self, frame: Frame, spans: Sequence[Any]) -> None:
-        """The frame was answered, or given up."""
+        """End the spans of a frame that was completed or canceled."""
         ...
 
     def group(self, gid: GroupId) -> EntryTracer:
-        """The tracer of this node's replica of a group, which is about to run."""
+        """Return a tracer for the local replica of a group that is about to start."""
         ...
 
 
 def always() -> bool:
-    """For where nobody looks at the disk."""
+    """Report enough free space, for setups that do not monitor the disk."""
     return True
 
 
 def loop_meter() -> RequestMetrics:
-    """By the loop's clock, which is the only one that a simulated node has."""
+    """Return metrics that use the event loop's clock, the only one that a simulated node has."""
     return RequestMetrics(asyncio.get_running_loop().time)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeServices:
-    """What a node lends to its groups. As it is by default, nothing is traced or refused."""
+    """The dependencies that a node provides to its groups. The defaults trace and reject
+    nothing.
+    """
 
     meter: RequestMetrics = field(default_factory=loop_meter)
     roomy: Callable[[], bool] = always
-    """Whether the node's disk has room for what clients write."""
+    """Returns whether the node has enough free disk space for client writes."""
     give_way: Callable[[], object] | None = None
     """See `ReplicatedStateMachine`."""
     now: Callable[[], float] | None = None
-    """The node's clock in seconds, by which keys end (`key_expiry.py`); None: the loop's."""
+    """Returns the clock for key expiry in seconds (`key_expiry.py`). If None, the event loop's
+    clock is used.
+    """
     wall: Callable[[], int] | None = None
-    """The wall clock in milliseconds, where time goes on while the store is closed: only of an
-    embedded store (`key_expiry.py`)."""
+    """Returns the wall clock in milliseconds. Only an embedded store sets this, so that TTLs keep
+    running while it is closed (`key_expiry.py`).
+    """
     tracing: Tracing | None = None
-    """Where spans of traced writes go; None: nothing is traced."""
+    """Receives the spans of traced writes. If None, nothing is traced."""

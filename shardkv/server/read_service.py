@@ -1,4 +1,4 @@
-"""Reads from any replica, and lists, for all groups that a node has replicas of."""
+"""RPC handlers for follower reads, stale reads and listings, for all groups on a node."""
 
 from collections.abc import Awaitable, Callable
 
@@ -15,12 +15,12 @@ from shardkv.server.service import INVALID, StoreService
 
 
 class ReadService:
-    """Hands each question to the replica of the group that it names.
+    """Routes each read request to the local replica of its group.
 
     Args:
-        service: Knows the groups. Reads count among its operations in flight.
-        view: The newest configuration that this node knows.
-        page: A configuration of the history, if this node has it.
+        service: Provides the groups. Reads count toward its limit on operations in flight.
+        view: Returns the latest configuration that this node knows.
+        page: Returns a configuration from the history, if this node has it.
     """
 
     def __init__(
@@ -39,12 +39,15 @@ class ReadService:
         transport.serve(LIST, self.list_)
 
     async def view(self, _: bytes) -> bytes:
-        """The newest configuration that this node knows, confirmed by nobody: it
-        says where to ask."""
+        """Return the latest configuration known here as a routing hint, without quorum
+        confirmation.
+        """
         return encode_last(self._view())
 
     async def page(self, body: bytes) -> bytes:
-        """A page of the history, if this node has it; not confirmed by a majority either."""
+        """Return a configuration from the history if this node has it, without quorum
+        confirmation.
+        """
         try:
             number = decode_page_request(body)
         except BadFrame as error:
@@ -52,7 +55,7 @@ class ReadService:
         return encode_page(self._page(number))
 
     async def read(self, body: bytes) -> bytes:
-        """Answer a clerk's frame of reads from this node's replica of the group, leader or not."""
+        """Serve a frame of reads from the local replica, whether or not it is the leader."""
         try:
             frame = decode_read(body)
         except BadFrame as error:
@@ -62,7 +65,7 @@ class ReadService:
         return await answer_valid_part(READ, body, invalid, self.read)
 
     async def answer(self, frame: ReadFrame) -> bytes:
-        """As `read`, of a frame that is decoded."""
+        """Like `read`, but for a decoded frame."""
         server = self._service.groups.get(frame.gid)
         if server is None:
             return encode_read_reply(ReadReply(Status.NO_SUCH_GROUP))
@@ -75,7 +78,7 @@ class ReadService:
         )
 
     async def list_(self, body: bytes) -> bytes:
-        """Answer a clerk's question for pages of keys."""
+        """Serve a request for a page of keys."""
         try:
             frame = decode_list(body)
         except BadFrame as error:

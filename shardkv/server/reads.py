@@ -1,22 +1,22 @@
-"""Answers reads from one replica, whether it leads or not, where that is right.
+"""Reads and listings served by any replica, leader or follower.
 
-Why an answer is right:
+Each consistency level is guaranteed as follows:
 
-- *Linearizable*: the replica waits for one barrier that all questions of the moment share. After
-  it, the state applied here holds everything that was acknowledged before any of them came
-  (`raft/core/reads.py`).
-- *Stale*: the state applied here was complete at most `age_ms_max` before the row is read, by this
-  replica's own clock (`raft/host/staleness.py`), and so at most that long before the question came.
-  If the state is older, the replica waits for the barrier instead, and refuses if no leader
-  confirms one.
-- *Session*: the state of the shard here covers the mark.
+- *Linearizable*: the replica waits for a read barrier (ReadIndex), which concurrent requests share.
+  After it, the applied state contains every write that was acknowledged before any of those
+  requests arrived (`raft/core/reads.py`).
+- *Stale*: by this replica's own clock, the applied state was up to date at most `age_ms_max` before
+  the row is read (`raft/host/staleness.py`), and hence at most that long before the request
+  arrived. If the state is older, the replica waits for a barrier instead, and rejects the read if
+  no leader confirms one.
+- *Session*: the shard's applied state covers the request's causal token.
 
-All of this, and the shard's phase (`StoreMachine.get`), is checked in the same step of the loop
-that reads the row. So a shard that was given away meanwhile is refused there, whoever asked and
-whatever the replica had waited for (S1).
+These conditions and the shard's phase (`StoreMachine.get`) are checked in the event loop iteration
+that reads the row. A shard that has migrated away in the meantime is therefore rejected, whatever
+the replica waited for (S1).
 
-A page of keys is made from the shards that the replica has (`answer_list`);
-`shardkv/protocol/lists.py` says what a page is.
+`answer_list` builds a page of keys from the shards that the replica has. Pages are defined in
+`shardkv/protocol/lists.py`.
 """
 
 import asyncio
@@ -52,31 +52,33 @@ from shardkv.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
 from shardkv.types import LOCKED, Answer
 
 WAIT_SECONDS: Final = 1.5
-"""How long a replica waits for a barrier. Soon after that its clerk asks another one."""
+"""How long a replica waits for a barrier. The clerk tries another replica soon afterward."""
 
 
-# A replica
+# Reads of single keys
 
 
 class ReplicaReads:
-    """Answers questions from one replica of a group, whether it leads or not."""
+    """Serves reads from one replica of a group, whether or not it is the leader."""
 
     def __init__(self, server: GroupServer) -> None:
         self._server = server
 
     @property
     def age_ms(self) -> int:
-        """How old the state here may be at most, rounded up; so 0 says that it
-        is not old at all."""
+        """An upper bound on the staleness of the applied state, rounded up so that 0 means
+        current.
+        """
         age = self._server.replica.age
         return min(ceil(age * 1000), UNKNOWN_AGE_MS) if isfinite(age) else UNKNOWN_AGE_MS
 
     async def confirm(
         self, stale: bool, age_ms_max: int, marks: Sequence[tuple[ShardId, Mark]]
     ) -> Refusal | None:
-        """Wait until this replica may answer; returns why it may not, or None.
+        """Wait until this replica may serve a read. Return a rejection if it may not, otherwise
+        None.
 
-        A None holds until the caller's next await, and no longer.
+        A result of None is valid only until the caller's next `await`.
         """
         rsm = self._server.rsm
         if rsm.stopped_because is not None:
@@ -86,20 +88,21 @@ class ReplicaReads:
         try:
             async with asyncio.timeout(WAIT_SECONDS):
                 await rsm.read()
-        except (RaftError, TimeoutError):  # nobody confirmed how far this replica has to be
+        except (RaftError, TimeoutError):  # no leader confirmed a read index
             return self._unconfirmed(stale, age_ms_max)
-        # Marks that are still not covered are each refused when their question is answered.
+        # A read whose causal token is still not covered is rejected individually later.
         return None
 
     def _unconfirmed(self, stale: bool, age_ms_max: int) -> Refusal | None:
-        if self._server.rsm.stopped_because is not None:  # perhaps in the middle of an entry
+        # it may have stopped in the middle of an entry
+        if self._server.rsm.stopped_because is not None:
             return Refusal(ReadFailureReason.UNCONFIRMED)
         if not stale:
             return Refusal(ReadFailureReason.UNCONFIRMED, self.age_ms)
         return Refusal(ReadFailureReason.TOO_OLD, self.age_ms) if self.age_ms > age_ms_max else None
 
     def covers(self, shard: ShardId, mark: Mark) -> bool:
-        """Whether the state of the shard here is at the mark or beyond it."""
+        """Return whether the shard's applied state is at or beyond the causal token `mark`."""
         epoch = self._server.machine.epoch(shard)
         return mark.is_covered_by(epoch, self._server.replica.applied)
 
@@ -107,7 +110,7 @@ class ReplicaReads:
         return all(self.covers(shard, mark) for shard, mark in marks)
 
     async def answer(self, frame: ReadFrame) -> ReadReply:
-        """Answer a frame of questions."""
+        """Serve a frame of reads."""
         server = self._server
         server.look_for(frame.config_number)
         routing = server.routing
@@ -142,17 +145,17 @@ class ReplicaReads:
 
 
 SCAN_BYTES_MAX: Final = 4 * MIB
-"""How much one answer may look at."""
+"""Maximum number of bytes scanned for one response."""
 _SPARE_ROWS: Final = 2
-"""Rows of each shard that are read beyond its fair share: most have no more among the least."""
+"""Rows read from each shard beyond its even share of a page. Few shards contribute more."""
 _REPLY_FULL: Final = Refusal(ReadFailureReason.REPLY_FULL)
 
 
-# A replica
+# Listings
 
 
 async def answer_list(server: GroupServer, frame: ListFrame) -> ListReply:
-    """The page that a question asks for, from this replica."""
+    """Return the requested page of keys from this replica."""
     server.look_for(frame.config_number)
     machine = server.machine
     known = [start for start in frame.starts if start.shard < machine.nshards]
@@ -173,16 +176,17 @@ async def answer_list(server: GroupServer, frame: ListFrame) -> ListReply:
 def _page(
     server: GroupServer, frame: ListFrame, reads: ReplicaReads
 ) -> tuple[Sequence[ShardPage | Answer | Refusal], tuple[Listed, ...]]:
-    """What is said of each shard, and the rows; in one step of the loop."""
+    """Return the status of each shard and the page's rows, without yielding to the event loop."""
     machine = server.machine
     parts: list[ShardPage | Answer | Refusal] = []
     spans: list[Range] = []
-    places: list[int] = []  # of the spans, among the parts
+    places: list[int] = []  # position of each span in `parts`
     shards = [start.shard for start in frame.starts]
     found = machine.spans(shards, [start.after for start in frame.starts], frame.prefix)
     for (shard, _, mark), span in zip(frame.starts, found, strict=True):
         part: ShardPage | Answer | Refusal = _REPLY_FULL
-        if isinstance(span, Answer):  # first: a shard that is not served here covers no mark either
+        # checked first, since an unserved shard covers no token either
+        if isinstance(span, Answer):
             part = machine.pointing(span, shard)
         elif mark.epoch and not reads.covers(shard, mark):
             part = Refusal(ReadFailureReason.BEHIND, reads.age_ms)
@@ -193,14 +197,14 @@ def _page(
     rows_max, bytes_max = min(frame.rows_max, PAGE_ROWS_MAX), min(frame.bytes_max, PAGE_BYTES_MAX)
     reader = server.replica.store.reader
     while True:
-        # Whether its row or the next one is to be shown nobody knows yet: the page ends before it.
+        # The value of a write-locked key is undecided, so the page ends before that key.
         locked = machine.first_locked([shards[place] for place in places], spans)
         end = None if locked is None else locked[0]
         least = SmallestKeys(reader, _until(spans, end), rows_max, DATA_KEY_BYTES)
         rows = least.take(rows_max, bytes_max, frame.values)
         if rows or locked is None:
             break
-        parts[places[locked[1]]] = LOCKED  # nothing comes before it: the page goes on without it
+        parts[places[locked[1]]] = LOCKED  # no key precedes it, so continue without its shard
         del places[locked[1]], spans[locked[1]]
     alike: dict[tuple[int, bool], ShardPage] = {}
     for at, place in enumerate(places):
@@ -213,31 +217,32 @@ def _page(
 
 
 def _until(spans: Sequence[Range], end: bytes | None) -> Sequence[Range]:
-    """The spans, but for keys from `end` on."""
+    """Truncate the spans so that they exclude the keys from `end` on."""
     if end is None:
         return spans
     return [(lo, max(lo, min(hi, lo[:DATA_KEY_BYTES] + end))) for lo, hi in spans]
 
 
 class SmallestKeys:
-    """The least keys of many spans of one state, in order: read and used in one step of the loop.
+    """A k-way merge that returns the smallest keys of several spans in order.
 
-    A few rows of each span are read at once. Of the few spans that turn out to have more among the
-    least, more are read.
+    It reads a few rows of every span up front, and reads more only from the spans that turn out to
+    contribute more. Create and use it within one event loop iteration, so that it sees a single
+    state.
 
     Args:
         spans: Ranges of row keys, one for each shard.
-        skip: How many bytes stand before the client's key in a row's key.
+        skip: The number of bytes that precede the client's key in a row key.
     """
 
     def __init__(self, reader: Reader, spans: Sequence[Range], rows_max: int, skip: int) -> None:
         self._reader = reader
         self._spans = spans
         self._skip = skip
-        self._scan = SCAN_BYTES_MAX  # bytes that may still be read
+        self._scan = SCAN_BYTES_MAX  # remaining scan budget in bytes
         self._share = _SPARE_ROWS - (-rows_max // max(len(spans), 1))
-        self._rows: list[list[tuple[bytes, bytes]]] = []  # of each span: not taken yet, least last
-        self._ended: list[bool] = []  # of each span: whether it is read to its end
+        self._rows: list[list[tuple[bytes, bytes]]] = []  # per span: buffered rows, smallest last
+        self._ended: list[bool] = []  # per span: whether it was read to its end
         self._heads: list[tuple[bytes, int]] = []
         for at, (rows, ended, _) in enumerate(self._read(spans)):
             if rows:
@@ -248,13 +253,15 @@ class SmallestKeys:
         heapify(self._heads)
 
     def more(self, at: int) -> bool | None:
-        """Whether rows of a span may follow those taken; None: the span was not looked at."""
+        """Return whether a span may have more rows, or None if it was not read at all."""
         if at >= len(self._rows):
             return None
         return bool(self._rows[at]) or not self._ended[at]
 
     def take(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]:
-        """The least rows, as many as fit, and at least one if there is any. To be called once."""
+        """Return the smallest rows that fit the limits, and at least one if any exists. Call only
+        once.
+        """
         taken: list[Listed] = []
         room, heads_, all_rows = bytes_max, self._heads, self._rows
         while heads_ and len(taken) < rows_max:
@@ -270,7 +277,7 @@ class SmallestKeys:
             if not rows and not self._ended[at]:
                 if not self._read_on(at, key):
                     heappop(heads_)
-                    break  # its next row may be the least
+                    break  # the span's unread next row may be the smallest
                 rows = all_rows[at]
             if rows:
                 heapreplace(heads_, (rows[-1][0], at))
@@ -279,7 +286,7 @@ class SmallestKeys:
         return tuple(taken)
 
     def _read_on(self, at: int, after: bytes) -> bool:
-        """Read more of a span; returns False if no more may be read for this answer."""
+        """Read more rows of a span. Return False if the scan budget is exhausted."""
         lo, hi = self._spans[at]
         found = self._read([(lo[: self._skip] + after + b"\0", hi)])
         for rows, ended, _ in found:

@@ -1,4 +1,4 @@
-"""Counts what clients ask of a node, and how long it takes there."""
+"""Request counters and latency histograms of a node."""
 
 from collections.abc import Callable
 
@@ -7,11 +7,12 @@ from shardkv.protocol.admin import NodeLoad
 
 
 class RequestMetrics:
-    """What a node counts.
+    """The request metrics of one node.
 
     Args:
-        clock: Seconds that only go forward. Production hands in a finer clock than the loop's,
-            which is too coarse for what is done within one turn of it; the simulator has no other.
+        clock: Returns monotonic time in seconds. Production passes a finer clock than the event
+            loop's, which cannot measure work within one iteration. The simulator uses the loop's
+            clock.
     """
 
     __slots__ = ("apply", "clock", "operations", "reads", "rejected", "writes")
@@ -19,23 +20,23 @@ class RequestMetrics:
     def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock
         self.reads = Histogram()
-        """How long clients' frames of reads alone took; observed once for each read."""
+        """Latency of read-only frames, observed once per read."""
         self.writes = Histogram()
-        """How long clients' frames with a write took."""
+        """Latency of frames that contain a write."""
         self.apply = Histogram()
-        """How long batches of committed entries took to apply."""
+        """Time taken to apply each batch of committed entries."""
         self.operations = [0, 0]  # reads, writes
         self.rejected: dict[str, int] = {}
 
     def answered(self, reads: int, writes: int, begun: float) -> None:
-        """A client's frame was answered; `begun` is the clock's time when it came."""
+        """Record a completed frame that arrived at clock time `begun`."""
         seconds = self.clock() - begun
         self.operations[0] += reads
         self.operations[1] += writes
         (self.writes if writes else self.reads).observe(seconds, reads + writes)
 
     def reject(self, why: str, operations: int = 1) -> None:
-        """Count operations that were turned away before anything was done."""
+        """Count operations that were rejected without being run."""
         self.rejected[why] = self.rejected.get(why, 0) + operations
 
 
@@ -46,11 +47,11 @@ def node_load(
     http: tuple[int, int],
     syncs: Histogram | None = None,
 ) -> NodeLoad:
-    """A node's numbers now.
+    """Return a snapshot of a node's load counters.
 
     Args:
-        http: HTTP requests answered, and those with 500 or more.
-        syncs: Of the log database; None: it is not open.
+        http: The number of HTTP responses, and the number with status 500 or above.
+        syncs: The fsync latency of the log database, or None if it is not open.
     """
     synced = () if syncs is None else tuple(syncs.buckets)
     if meter is None:

@@ -1,10 +1,11 @@
-"""Forgets what clients left behind: idle sessions, and names of requests that are past their day.
+"""Expiry of idle sessions and of idempotency records older than 24 hours.
 
-The leader of a group looks for them and proposes it, so that every replica forgets the same. It may
-not lead for as long as that takes. So what has grown old under it is said through the log: the age
-of the shards about once a minute, and which sessions are idle since when (`idle_sessions.py`) after
-its first minute, after two, four, eight and so on. So whenever it falls the next one knows at least
-half of what it saw, and a leader that stays writes next to nothing.
+The leader finds them and proposes their deletion, so that every replica deletes the same ones. A
+leader may not last for a whole timeout, so it also records elapsed time in the log. It records the
+age of each shard about once a minute. It records which sessions are idle, and since when
+(`idle_sessions.py`), after 1, 2, 4, 8, ... minutes of leadership. Whenever it fails, its successor
+therefore inherits at least half of the observed idle time, and a stable leader writes almost
+nothing.
 """
 
 import asyncio
@@ -38,22 +39,22 @@ from shardkv.types import Answer, Code, SessionId
 log = logging.getLogger("shardkv.sessions")
 
 SURVEY_SECONDS: Final = 60.0
-"""How often a leader looks for idle sessions."""
+"""Interval between a leader's scans for idle sessions."""
 SURVEY_SESSIONS_MAX: Final = 256
-"""Sessions looked at in one turn of the loop: a millisecond or two."""
+"""Sessions scanned per event loop iteration, which takes 1 to 2 ms."""
 NOTES_AT_ONCE: Final = 64
-"""Each is of up to 64 sessions, and takes two entries of the log."""
+"""Maximum number of notes written at a time. Each covers up to 64 sessions in two log entries."""
 SESSION_IDLE_SECONDS: Final = 1800.0
-"""A session unused for so long is forgotten. A write that was under way in it ends as unknown."""
+"""Idle time after which a session expires. A write still pending in it has an unknown outcome."""
 SESSION_IDLE_SECONDS_WHEN_FULL: Final = 120.0
-"""The same for a shard whose table is three quarters full."""
+"""The idle timeout in a shard whose session table is more than three quarters full."""
 
 _Seen: TypeAlias = dict[tuple[ShardId, int], tuple[int, float]]
-"""The last sequence of each session, and since when, by the loop's clock."""
+"""Each session's last sequence number, and the loop time since which it has been unchanged."""
 
 
 class SessionExpiry:
-    """Done for one group by the replica that leads it."""
+    """Expires a group's sessions and idempotency records while this replica is the leader."""
 
     def __init__(self, server: GroupServer) -> None:
         self._server = server
@@ -61,7 +62,7 @@ class SessionExpiry:
         self._task = LeaderTask(server.rsm, self._forget_old, "failed to expire idle sessions")
 
     async def close(self) -> None:
-        """End it; the replica may go on."""
+        """Stop the expiry task. The replica may keep running."""
         await self._task.close()
 
     async def _forget_old(self) -> None:
@@ -70,35 +71,38 @@ class SessionExpiry:
             await reign.look()
             await asyncio.sleep(SURVEY_SECONDS)
 
-    # An embedded store is one process, which may last for a second only
+    # For embedded stores, whose process may run for only a second
 
     async def forget_all(self) -> None:
-        """Forget all sessions that there are: whoever had one ended before the store was opened."""
+        """Expire all sessions, whose clients all exited before the store was opened."""
         await LeaderExpiryState(self._server).forget_all()
 
     async def say(self) -> None:
-        """Say how old the shards are, before the store is closed."""
+        """Record the age of the shards before the store is closed."""
         if self._reign is not None:
             await self._reign.say()
 
 
 class LeaderExpiryState:
-    """What one leader knows of the sessions and names of its shards, from the first look on."""
+    """What one leader has observed about the sessions and shard ages since its first scan."""
 
     def __init__(self, server: GroupServer) -> None:
         self._server = server
         self._loop = asyncio.get_running_loop()
         self._looks = 0
         self._seen: _Seen = {}
-        self._seen_at = 0.0  # when the last look began
+        self._seen_at = 0.0  # start time of the last scan
         self._told: dict[ShardId, float] = {}
-        """Until when a shard's age has been told, where something in it grows old."""
+        """The loop time up to which each shard's age is recorded, for shards with records or
+        notes.
+        """
         self._notes: dict[tuple[ShardId, int], frozenset[SessionPosition]] = {}
-        """What each note says that was still so at the last look."""
+        """For each note, the session positions that were still current at the last scan."""
 
     async def look(self) -> None:
-        """Forget, through the log, the sessions that were idle for the whole of a long time; and
-        let shards grow older, so that names are forgotten."""
+        """Propose the expiry of idle sessions, and advance shard ages to expire idempotency
+        records.
+        """
         before, self._seen, self._seen_at = self._seen, {}, self._loop.time()
         commands: list[Command] = []
         for number in range(self._server.machine.nshards):
@@ -113,7 +117,7 @@ class LeaderExpiryState:
     def _look_at(
         self, shard: ShardId, used: Sequence[SessionPosition], before: _Seen
     ) -> list[Command]:
-        """What is due in one shard."""
+        """Return the expiry commands that are due for one shard."""
         machine, rows = self._server.machine, self._server.replica.store.reader
         life, now = machine.names(rows, shard), self._loop.time()
         if life is None:  # another group serves it
@@ -132,12 +136,13 @@ class LeaderExpiryState:
                 del self._notes[shard, note]
                 idle.append((SessionId(note), last))
         commands = _expire(shard, idle)
-        if not life.names and not notes:  # nothing in it grows old
+        if not life.names and not notes:  # nothing in this shard depends on its age
             self._told.pop(shard, None)
             return commands
         passed = now - self._told.setdefault(shard, now)
         if passed >= PASS_SECONDS or (life.names and machine.has_old_names(rows, shard, life.age)):
-            self._told[shard] = now  # said once at most: what is not heard does not count
+            # count each interval at most once, even if the proposal is lost
+            self._told[shard] = now
             commands.append(PassTime(shard, _passed_ms(passed)))
         return commands
 
@@ -150,7 +155,7 @@ class LeaderExpiryState:
         clients: Sequence[SessionPosition],
         before: _Seen,
     ) -> None:
-        """Learn what an earlier leader has seen."""
+        """Merge the idle times from an earlier leader's note into `before`."""
         said = self._server.machine.digests(self._server.replica.store.reader, shard, note)
         stands = frozenset([stand for stand in clients if idle_notes.digest(stand) in said])
         age = idle_notes.since(last)
@@ -163,7 +168,7 @@ class LeaderExpiryState:
         self._notes[shard, note] = stands
 
     async def forget_all(self) -> None:
-        """Forget all sessions that there are."""
+        """Expire all sessions."""
         commands: list[Command] = []
         for number in range(self._server.machine.nshards):
             shard = ShardId(number)
@@ -172,7 +177,7 @@ class LeaderExpiryState:
         await self._propose(commands)
 
     async def say(self) -> None:
-        """Say how old the shards are that know names."""
+        """Record the age of each shard that has idempotency records."""
         rows, now, commands = self._server.replica.store.reader, self._loop.time(), []
         for number in range(self._server.machine.nshards):
             shard = ShardId(number)
@@ -184,8 +189,12 @@ class LeaderExpiryState:
         await self._propose(commands)
 
     async def _write_notes(self) -> None:
-        """Write down who was idle since the last look at least, where no note says it: so many at
-        a time, those first that are idle for longest."""
+        """Write notes for sessions that were idle since the previous scan and are not in a note
+        yet.
+
+        At most `NOTES_AT_ONCE` notes are written, starting with the sessions that have been idle
+        longest.
+        """
         idle: dict[ShardId, list[tuple[float, SessionPosition]]] = {}
         forgotten = self._seen_at - SESSION_IDLE_SECONDS
         noted = {(shard, stand) for (shard, _), said in self._notes.items() for stand in said}
@@ -205,15 +214,15 @@ class LeaderExpiryState:
                 continue
             note, stands = SessionId(opened.facts[0]), [stand for _, stand in some]
             told = self._told.setdefault(shard, self._loop.time())
-            age = life.age + int((some[-1][0] - told) * 1000)  # since all of them are idle
+            age = life.age + int((some[-1][0] - told) * 1000)  # all have been idle since this age
             self._notes[shard, note] = frozenset(stands)
             await self._propose(list(idle_notes.lines(shard, note, age, stands)))
 
     async def _propose(self, commands: Sequence[Command]) -> Sequence[Answer | None]:
-        """Returns the answer to each that was done."""
+        """Propose commands, and return the result of each that succeeded, or None in its place."""
         outcomes = await self._server.rsm.submit_frame([encode(each) for each in commands])
         for outcome in outcomes:
-            if isinstance(outcome, RaftError):  # all is as old at the next look
+            if isinstance(outcome, RaftError):  # the next scan retries
                 log.debug("group %d: session expiry postponed: %s", self._server.gid, outcome)
                 break
         return [
@@ -222,7 +231,7 @@ class LeaderExpiryState:
         ]
 
     async def _sessions_of(self, shard: ShardId) -> list[SessionPosition]:
-        """The sessions of a shard with the highest sequence of each, looked at in slices."""
+        """Return a shard's sessions with their last sequence numbers, yielding between batches."""
         used: list[SessionPosition] = []
         while True:
             rows = self._server.replica.store.reader
@@ -253,7 +262,9 @@ def idle_sessions(
     before: _Seen,
     seen: _Seen,
 ) -> list[tuple[SessionId, int]]:
-    """Those sessions that were idle for long; what was seen of all goes into `seen`."""
+    """Return the sessions that have reached the idle timeout, and record all positions in
+    `seen`.
+    """
     full = len(used) > SESSIONS_MAX * 3 // 4
     patience = SESSION_IDLE_SECONDS_WHEN_FULL if full else SESSION_IDLE_SECONDS
     idle: list[tuple[SessionId, int]] = []

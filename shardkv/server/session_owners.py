@@ -1,18 +1,19 @@
-"""Says which limited user has opened a session, in whichever group its shard is.
+"""Session ownership: which restricted user opened a session, in any group.
 
-Numbers of sessions are easy to guess, and a transaction is known by a number of its client's
-session in the home. Whoever could use another's would hear that one's answers, make its writes
-fail, and tear its transactions. So a limited user's session has its owner in a row beside it
-(`OpenSessionFor`). Sessions of all others have none, and no limited user may use them.
+Session IDs are easy to guess, and a transaction is identified by its client's session and sequence
+number in the home shard. A user who could use another user's session could read its results, make
+its writes fail and break the atomicity of its transactions. A restricted user's session therefore
+has an owner row (`OpenSessionFor`). Other sessions have no owner, and no restricted user may use
+them.
 
-**Why an answer holds for ever.** The row is written by the entry that opens the session, is never
-changed, and moves with the shard. A number is given once. So whichever replica has the row says the
-truth, however far behind it is, and what it said may be kept. That there is no owner is said only
-after a read barrier, and is not kept: the number may yet be given.
+**An owner can be cached indefinitely.** The owner row is written by the entry that opens the
+session, never changes and migrates with the shard. Session IDs are never reused. Any replica that
+has the row therefore returns the correct owner, however far it lags. The absence of an owner is
+reported only after a read barrier and is not cached, because the ID may be issued later.
 
-A shard that keeps a part of a transaction asks about a session of another group, by the method
-`session.owner`: `[format, shard, session]`, answered by `[format, name or "" or nil]`. Nil: this
-node does not know. That is one question for each session and node, and none for a transaction.
+A participant in a transaction looks up a session of another group with the RPC `session.owner`. The
+request is `[format, shard, session]`, and the response is `[format, name or "" or nil]`, where nil
+means that the node does not know. This costs one RPC per session and node, not one per transaction.
 """
 
 import asyncio
@@ -36,18 +37,18 @@ from shardkv.types import SessionId
 from shardkv.util.singleflight import SingleFlight
 
 ASK_SECONDS: Final = 0.5
-"""A frame waits for the answer, and its client counts on one within a second."""
+"""Timeout of a lookup. A frame waits for it, and the client expects a response within 1 second."""
 KNOWN_MAX: Final = 65_536
 
 Session: TypeAlias = tuple[ShardId, SessionId]
 
 
 class SessionOwners:
-    """Of one node.
+    """Looks up and caches session owners. Each node has one instance.
 
     Args:
-        groups: Those that have a replica here.
-        view: The newest configuration that this node knows.
+        groups: The groups that have a replica on this node.
+        view: Returns the latest configuration that this node knows.
     """
 
     def __init__(
@@ -57,13 +58,15 @@ class SessionOwners:
         view: Callable[[], View | None],
     ) -> None:
         self.known: dict[Session, str] = {}
-        """Owners that were found."""
+        """The cache of known owners."""
         self._transport, self._groups, self._view = transport, groups, view
         self._asking: SingleFlight[Session, str | None] = SingleFlight()
         transport.serve(OWNER, self._tell)
 
     async def of(self, session: Session) -> str | None:
-        """Its owner; "": it has none, or there is no such session. None: nobody says in time."""
+        """Return a session's owner, "" if it has none or does not exist, or None if the lookup
+        failed.
+        """
         owner = self.known.get(session) or await self._asking.call(
             session, partial(self._find, session)
         )
@@ -81,10 +84,10 @@ class SessionOwners:
         return None
 
     async def _here(self, session: Session) -> str | None:
-        """What a replica on this node says."""
+        """Look up the owner in the local replicas."""
         for server in [*self._groups.values()]:
             owner = _owner(server, session)
-            if owner == "":  # this replica may have yet to apply the entry that opened it
+            if owner == "":  # this replica may not have applied the opening entry yet
                 try:
                     async with asyncio.timeout(ASK_SECONDS / 2):
                         await server.rsm.read()
@@ -96,7 +99,9 @@ class SessionOwners:
         return None
 
     async def _elsewhere(self, session: Session) -> str | None:
-        """What the first member says who knows: of the shard's group, or of the one before."""
+        """Query the members of the shard's current and previous groups, and return the first
+        definite result.
+        """
         view, (shard, _) = self._view(), session
         if view is None:
             return None
@@ -133,7 +138,7 @@ class SessionOwners:
 
 
 def _owner(server: GroupServer, session: Session) -> str | None:
-    """By what a replica has applied; None: it does not serve the shard."""
+    """Return the owner from a replica's applied state, or None if it does not serve the shard."""
     if server.rsm.stopped_because is not None or session[0] >= server.machine.nshards:
         return None
     return server.machine.owner(server.replica.store.reader, *session)

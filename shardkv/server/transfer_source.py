@@ -1,13 +1,16 @@
-"""The source's side of a copy that is under way: who may freeze the shard, and when writers wait.
+"""The source side of a shard transfer: when to freeze, and backpressure on writers.
 
-The destination asks for the freeze when it has come to the change rows. The source's leader grants
-it when less than `FREEZE_BYTES` are left, so that what happens while nobody serves takes a fixed
-time, however large the shard is. Where the rest does not shrink it slows the shard's writers: each
-has to pay for the bytes it writes, at a rate that halves, and waits at the door for it, never in
-the state machine. After `ROUNDS_IN_VAIN_MAX` rounds that did not help it freezes what is there, so
-that the copy ends (L4).
+The destination requests the freeze once it has reached the change rows. The source's leader grants
+it when less than `FREEZE_BYTES` remains, so the time for which no group serves the shard does not
+depend on the shard's size.
 
-All of this is memory of one leader. A new one begins anew: that costs rounds, and nothing else.
+If the backlog does not shrink, the leader rate-limits the bytes written to the shard, and halves
+the rate repeatedly. Writes wait before admission, never in the state machine. After
+`ROUNDS_IN_VAIN_MAX` rounds without progress, the leader freezes the shard regardless of the
+backlog, so the transfer always finishes (L4).
+
+This state exists only in the leader's memory. A new leader starts over, which costs only additional
+rounds.
 """
 
 import asyncio
@@ -41,27 +44,30 @@ log = logging.getLogger("shardkv.giving")
 
 
 class TransferProgress:
-    """How one copy gets on.
+    """Tracks whether a transfer is catching up with the writes to its shard.
 
-    It does while at most half as many change rows are written as are copied meanwhile: then what is
-    left, however much that is, takes at most twice as long as if nobody wrote. Every other round
-    was in vain. So a large shard takes many rounds and no harm, and still the copy ends (L4): the
-    rounds that get on are bounded by the change rows, the others by `ROUNDS_IN_VAIN_MAX` for each
-    time that what is left has halved: some rounds of a large copy are slow on any disk.
+    A round makes progress if at most half as many change rows were written as were transferred. At
+    that ratio, any backlog takes at most twice as long as it would without writes. A large shard
+    may therefore take many rounds without being throttled.
 
-    `level` counts how often the writers were slowed down: each time to half of what they had.
+    The transfer still finishes (L4). The number of rounds with progress is bounded by the number of
+    change rows. The number without progress is bounded by `ROUNDS_IN_VAIN_MAX` for each halving of
+    the backlog. That counter is reset at each halving because some rounds of a large transfer are
+    slow on any disk.
+
+    `level` is the number of times that the write rate has been halved.
     """
 
     def __init__(self) -> None:
         self.level = 0
         self._last: tuple[int, int] | None = None
-        self._in_vain = 0  # in a row
-        self._in_vain_ever = 0  # since what is left had halved
-        self._least = 0  # that was left then
-        self._paid_until = 0.0  # loop seconds
+        self._in_vain = 0  # consecutive rounds without progress
+        self._in_vain_ever = 0  # rounds without progress since the backlog last halved
+        self._least = 0  # the backlog when it last halved
+        self._paid_until = 0.0  # loop time in seconds
 
     def round(self, counter: int, total: int) -> None:
-        """The destination comes for the change row at `counter`, and there are `total`."""
+        """Record a round in which the destination requests change row `counter` out of `total`."""
         last, self._last = self._last, (counter, total)
         left = total - counter
         if last is None or 2 * left <= self._least:
@@ -77,11 +83,13 @@ class TransferProgress:
 
     @property
     def is_vain(self) -> bool:
-        """Nothing helps: freeze what there is."""
+        """Whether throttling has failed, so that the shard must be frozen with its backlog."""
         return self._in_vain_ever >= ROUNDS_IN_VAIN_MAX
 
     def pay(self, size: int, restarts: int, now: float) -> float:
-        """How long a write of `size` bytes has to wait, at most `HOLD_SECONDS`."""
+        """Charge a write of `size` bytes to the rate limit and return its delay, at most
+        `HOLD_SECONDS`.
+        """
         level = self.level + restarts
         if not level:
             return 0.0
@@ -91,11 +99,11 @@ class TransferProgress:
 
 
 class TransferSource:
-    """Gives out the shards that leave one group, from this replica.
+    """Serves the transfers of a group's outgoing shards from this replica.
 
     Args:
-        feed: Tells of new configurations, and where the group's members are.
-        due: Called when there is something to do for who leads: a shard was frozen, or has too many
+        feed: Provides new configurations and the addresses of the group's members.
+        due: Called when the leader has work to do, because a shard was frozen or has too many
             change rows.
     """
 
@@ -108,7 +116,7 @@ class TransferSource:
         due: Callable[[], None],
     ) -> None:
         self.slowed = 0
-        """Frames of clients that had to wait because a copy did not get on."""
+        """The number of client frames delayed because a transfer was not catching up."""
         self._replica = replica
         self.rsm = rsm
         self.machine = machine
@@ -118,17 +126,19 @@ class TransferSource:
         self._loop = asyncio.get_running_loop()
 
     async def pull(self, request: PullRequest) -> PullReply:
-        """The next chunk of a copy, from applied state; or why there is none yet."""
+        """Return the next chunk of a transfer from the applied state, or the reason that there is
+        none.
+        """
         machine = self.machine
         if request.shard >= machine.nshards:
             return PullReply(code=Code.BAD_COMMAND)
         if request.number > machine.number:
-            self._feed.look()  # this group has to give the shard away first
+            self._feed.look()  # this group must apply that configuration first
         if request.freeze and self.rsm.leads:
             await self._freeze(request)
         if self.rsm.stopped_because is not None:
-            # Perhaps in the middle of the entry that froze the shard: then it counts as frozen
-            # here, and rows that belong to it were never stored.
+            # The replica may have stopped in the middle of the entry that froze the shard. The
+            # shard would then appear frozen although some of its rows were never stored.
             return PullReply(code=Code.BAD_COMMAND)
         rows = self._replica.store.reader
         pulled = machine.pull(rows, request)
@@ -143,7 +153,7 @@ class TransferSource:
         return PullReply(chunk, end=end, changes_left=left, shard_bytes=size, leader=leader)
 
     async def _freeze(self, request: PullRequest) -> None:
-        """Freeze the shard if little is left of its copy, or if nothing else helps."""
+        """Freeze the shard if the backlog is small or throttling has failed."""
         machine, shard, copy_id = self.machine, request.shard, request.copy_id
         record = machine.record(shard)
         counter = counter_at(request.cursor)
@@ -152,17 +162,17 @@ class TransferSource:
             return
         pace = self._pace(shard, copy_id)
         pace.round(counter, machine.changes(shard))
-        # Where the rest does not shrink below the bound, one that fits in one chunk will do: the
-        # freeze then takes one call and one commit all the same, and waiting only slows writers.
+        # Once writers are throttled, accept any backlog that fits in one chunk. The freeze still
+        # takes one RPC and one commit, and waiting longer would only slow the writers.
         enough = CHUNK_BYTES_MAX if pace.level else FREEZE_BYTES
-        # To know its size is to read it. It is read again for the answer: it may change until then.
+        # Measuring the backlog reads it. The response reads it again, because it may change.
         asked = request._replace(bytes_max=enough)
         left = machine.changes_left(self._replica.store.reader, asked)
         if isinstance(left, Answer) or (left and not pace.is_vain):
             return
         try:
             await self.rsm.submit(encode(Freeze(shard, request.number, copy_id)))
-        except RaftError as error:  # whoever leads is asked again
+        except RaftError as error:  # the destination retries with the current leader
             log.debug("group %d: failed to freeze shard %d: %s", machine.gid, shard, error)
         self._due()
 
@@ -175,17 +185,19 @@ class TransferSource:
         return pace
 
     async def slow_down(self, writes: Iterable[tuple[ShardId, int]]) -> None:
-        """Hold back writes to shards whose copies do not get on; the argument is `delay`'s."""
+        """Delay writes to shards whose transfers are not catching up. See `delay` for the
+        argument.
+        """
         delay = self.delay(writes)
         if delay:
             self.slowed += 1
             await asyncio.sleep(delay)
 
     def delay(self, writes: Iterable[tuple[ShardId, int]]) -> float:
-        """How long writes have to wait because their shards' copies do not get on, in seconds.
+        """Return the throttling delay for these writes, in seconds.
 
         Args:
-            writes: Of each one the shard, and its bytes.
+            writes: The shard and size in bytes of each write.
         """
         longest, now = 0.0, self._loop.time()
         for shard, size in writes:
