@@ -1,4 +1,4 @@
-"""What lies on a node's disk, besides the databases themselves."""
+"""The files in a node's data directory, apart from the contents of its databases."""
 
 from typing import Final
 

@@ -1,8 +1,8 @@
-"""`DIR/access`: who may do what, as this node heard last.
+"""`DIR/access`: the node's persistent copy of the user table.
 
-It is empty in a new directory: until the node hears, nobody but other nodes is let in. A directory
-of an older version lacks the file, since nobody was ever asked there who he is; unless it is signed
-(`SIGN_ACCESS`), and the file was lost.
+The file is empty in a new directory, and the node admits only other nodes until it has received the
+table. A directory from a version without authentication has no such file. If the directory is
+marked with `SIGN_ACCESS`, however, a missing file means that the table was lost.
 """
 
 import logging
@@ -25,12 +25,12 @@ _CHECKSUM_BYTES: Final = 4
 
 
 def users_of(access: Access) -> UserIndex:
-    """Raises InvalidArgument: the table is damaged, or of a newer version."""
+    """Decode a user table. Raise `InvalidArgument` if it is damaged or from a newer version."""
     return UserIndex(access.version, decode_table(access.table) if access.version else OPEN)
 
 
 def read(directory: Path) -> Access | None:
-    """What the node heard last; None: nothing yet, or the file is damaged."""
+    """Return the stored table, or None if none was received yet or the file is damaged."""
     file = directory / FILE
     try:
         written = file.read_bytes()
@@ -64,10 +64,10 @@ def read(directory: Path) -> Access | None:
 
 
 def write(directory: Path, access: Access) -> None:
-    """Keep it for the next life of the node. Takes the time of two syncs.
+    """Persist the table, which takes two fsyncs.
 
-    Where that fails, as on a full disk, the former one is removed if it can be: somebody who is no
-    user any more must not be one again.
+    If that fails, for example on a full disk, the old file is truncated if possible, so that a
+    restart cannot bring back a removed user.
     """
     file, held = directory / FILE, encode_access(access)
     try:
@@ -83,7 +83,7 @@ def write(directory: Path, access: Access) -> None:
 
 
 def age(directory: Path) -> float:
-    """How many seconds ago the controller confirmed it, as far as `confirm` was called."""
+    """Return the seconds since the table was last written or confirmed with `confirm`."""
     try:
         return max(0.0, time.time() - (directory / FILE).stat().st_mtime)
     except OSError:
@@ -91,7 +91,7 @@ def age(directory: Path) -> float:
 
 
 def confirm(directory: Path) -> None:
-    """The controller has just said that it is still so."""
+    """Record that the controller has just confirmed the table."""
     try:
         os.utime(directory / FILE)
     except OSError as error:

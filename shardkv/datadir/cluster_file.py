@@ -1,8 +1,8 @@
-"""`DIR/cluster.yaml`: what `shardkv up` wrote down about its cluster, for clients and for itself.
+"""`DIR/cluster.yaml`: the cluster description that `shardkv up` writes for clients and itself.
 
-The truth is in the groups' own logs and the controller. The file says how to find them, and what
-was wished for when the cluster was founded. It is replaced as a whole (written aside, synced,
-renamed), so neither a reader nor a crash ever sees half of it.
+The groups' logs and the controller are the source of truth. The file records how to find them, and
+the layout that was requested at bootstrap. It is replaced atomically (write, fsync, rename), so it
+is never partially written, even after a crash.
 """
 
 import os
@@ -22,18 +22,20 @@ from shardkv.settings.yaml_file import YamlValue
 
 NAME: Final = CLUSTER_FILE
 GROWING: Final = "growing"
-"""A file beside it while the groups of a restored cluster have one voter each: `up`
-lets them grow first."""
+"""A marker file next to the cluster file while each group of a restored cluster has one voter.
+
+`up` first adds the missing replicas.
+"""
 RESTORED: Final = "restored"
 """An empty file in each node directory that `shardkv restore` created."""
 FORMAT: Final = 1
 _ID: Final = re.compile(r"([0-9a-fA-F]{32})?", re.ASCII)
-"""Of a cluster that was not founded yet there is none."""
+"""Matches a cluster ID, which is empty before the bootstrap."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeEntry:
-    """Where a node listens, keeps its data and writes its log."""
+    """A node's addresses, data directory and log file."""
 
     client: str
     peer: str
@@ -44,33 +46,41 @@ class NodeEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterFile:
-    """The whole file. `controller` and `groups` name the nodes of each group, its founder first."""
+    """The contents of the file.
 
-    cluster: str  # the cluster's id, in hex
+    `controller` and `groups` list the nodes of each group, starting with its bootstrap node.
+    """
+
+    cluster: str  # the cluster ID in hex
     shards: int
     nodes: dict[str, NodeEntry]
     controller: tuple[str, ...]
     groups: dict[int, tuple[str, ...]]
     newcomers: tuple[str, ...] = ()
-    """Client addresses of nodes that came later: somebody added them to the `endpoints`."""
+    """Client addresses of nodes that joined later and were added to `endpoints`."""
     copies: int = 0
-    """How many copies of everything were asked for; 0 in files of versions that did not say."""
+    """The requested replication factor, or 0 in files from versions that did not record it."""
 
     @property
     def copies_asked(self) -> int:
-        """The same, guessed where the file does not say. A number below both the usual one and that
-        of the nodes can only have been asked for."""
+        """The requested replication factor, inferred if the file does not record it.
+
+        A controller with fewer members than both the default and the number of nodes must have been
+        requested explicitly.
+        """
         given = len(self.controller)
         return self.copies or (given if given < len(self.nodes) else max(given, COPIES))
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """Client addresses, in the order of the nodes, then those of newcomers."""
+        """The client addresses of the listed nodes in order, followed by those of later
+        additions.
+        """
         own = (place.client for place in self.nodes.values())
         return tuple(dict.fromkeys((*own, *self.newcomers)))
 
     def render(self) -> str:
-        """The file's text."""
+        """Return the file's contents as YAML."""
         out = StringIO()
         yaml = YAML(typ="safe", pure=True)
         yaml.default_flow_style = False
@@ -100,18 +110,18 @@ class ClusterFile:
         return out.getvalue()
 
     def write(self, directory: Path) -> None:
-        """Replace `directory/cluster.yaml`, durably."""
+        """Replace `directory/cluster.yaml` atomically and durably."""
         replace_file(directory / NAME, self.render())
 
 
 def replace_file(path: Path, content: str | bytes, *, mode: int = 0o666) -> None:
-    """Put `content` where `path` is, so that no crash leaves half of it.
+    """Replace the file at `path` with `content` atomically and durably.
 
     Args:
-        mode: Who may read and write it, as far as the process's mask lets them.
+        mode: The file's permissions, subject to the umask.
     """
     aside = path.with_name(path.name + ".new")
-    aside.unlink(missing_ok=True)  # one that a crash left may be open to more
+    aside.unlink(missing_ok=True)  # a file left by a crash may have wider permissions
     handle = os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
     with os.fdopen(handle, "wb") as stream:
         stream.write(content.encode() if isinstance(content, str) else content)
@@ -122,7 +132,7 @@ def replace_file(path: Path, content: str | bytes, *, mode: int = 0o666) -> None
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable."""
+    """Fsync a directory to make its entries durable."""
     handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(handle)
@@ -131,11 +141,11 @@ def sync_directory(path: Path) -> None:
 
 
 def read(path: Path) -> ClusterFile:
-    """Read and check a cluster file.
+    """Read and validate a cluster file.
 
     Raises:
-        ConfigError: missing, unreadable, of another format, or a field that does not fit; says in
-            which line.
+        ConfigError: The file is missing, unreadable or in another format, or has an invalid field.
+            The message gives the line.
     """
     whole = yaml_file.read(path)
     whole.field("format").read(_format)

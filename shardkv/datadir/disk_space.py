@@ -1,16 +1,15 @@
-"""Room on the disk: below a watermark clients' writes are refused, and a ballast helps over the
-worst.
+"""Disk space monitoring: a low watermark for client writes, and a ballast file for recovery.
 
-A full disk ends a node, since a failed write is never repeated. Where the disks of a whole group
-fill up alike, it ends them all. So a node stops taking clients' writes while there is still room
-for what keeps the group alive: terms, votes, memberships, the copies of shards, deletes. It takes
-writes again by itself once there is clearly more room. The two marks lie apart, so that a disk near
-the watermark does not go on and off. A group that is led from a full disk is handed to a node with
-room (`healing/planner.py`).
+A full disk stops a node, because a failed write is never retried. If all disks of a group fill at
+the same rate, all its nodes stop. A node therefore rejects client writes while it still has space
+for what keeps the group running: terms, votes, membership changes, shard transfers and deletes. It
+resumes automatically at a higher watermark, and the gap prevents flapping. Leadership is
+transferred from a node with a full disk to one with free space (`healing/planner.py`).
 
-The *ballast* is a file that means nothing but its size. LevelDB needs room to open a database,
-because it writes its log and tables anew. So a node that ended on a full disk could not start
-again; it can once the ballast is given up. The ballast is made again at a start that finds room.
+The *ballast* is a file that only reserves space. LevelDB needs free space to open a database,
+because it rewrites its log and tables. A node that stopped on a full disk could therefore not
+restart, but it can once the ballast is deleted. The ballast is re-created at the next start with
+enough free space.
 """
 
 import asyncio
@@ -31,45 +30,45 @@ log = logging.getLogger("shardkv.disk_space")
 
 LOOK_SECONDS: Final = 1.0
 LIFT: Final = 1.2
-"""Writes are taken again when so many times the watermark is free."""
+"""Writes resume when the free space reaches this multiple of the watermark."""
 BALLAST_FILE: Final = "ballast"
 BALLAST_SHARE_MAX: Final = 0.05
-"""The largest share of the volume that the ballast takes."""
+"""Maximum size of the ballast, as a fraction of the volume."""
 
 
 class DiskUsage(NamedTuple):
-    """A volume, in bytes."""
+    """The free and total space of a volume, in bytes."""
 
     free: int
     total: int
 
     @property
     def percent(self) -> float:
-        """How much of it is free."""
+        """The free space as a percentage of the volume."""
         return 100.0 * self.free / self.total if self.total else 100.0
 
 
 OPENING_BYTES: Final = 64 * MIB
-"""What opening a node's databases writes: their memory tables, as files."""
+"""The space needed to open a node's databases, which flushes their memtables to files."""
 
 PLENTY: Final = DiskUsage(1 << 40, 1 << 40)
 
 
 def disk_usage(directory: Path) -> DiskUsage:
-    """The volume that a directory is on. Room that only root may use does not count as free."""
+    """Return the usage of a directory's volume. Space reserved for root does not count as free."""
     found = shutil.disk_usage(directory)
     return DiskUsage(found.free, found.total)
 
 
 class DiskSpace:
-    """Looks at the disk once a second, and never on the way of a write. `start` it, ask `roomy`,
-    `close` it.
+    """Checks the free space once per second from `start` until `close`, off the write path.
+
+    The attribute `roomy` says whether client writes are accepted.
 
     Args:
-        look: Gives the volume as it is now. If it fails, nothing changes.
-        percent_min: The watermark, in percent of the volume; 0: there is none.
-        short: Called at each look that finds the disk without room, to give back what can be
-            spared.
+        look: Returns the current usage of the volume. If it fails, the state is unchanged.
+        percent_min: The watermark as a percentage of the volume, or 0 for none.
+        short: Called after each check that finds too little space, to release what can be spared.
     """
 
     def __init__(
@@ -99,7 +98,7 @@ class DiskSpace:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """What everybody who asks after the node's health must be told."""
+        """The low disk space warning for health reports, if there is one."""
         if self.roomy:
             return ()
         mark = self._percent_min
@@ -110,7 +109,7 @@ class DiskSpace:
         )
 
     def look(self) -> None:
-        """Look now."""
+        """Check the free space now."""
         try:
             space = self.space = self._look()
         except OSError as error:
@@ -128,16 +127,16 @@ class DiskSpace:
 
 
 MEASURE_SECONDS: Final = 60.0
-"""How old the sizes of the databases may be: one of 20 GB has ten thousand files."""
+"""Maximum age of the cached database sizes. A 20 GB database has 10,000 files."""
 
 
 class DatabaseSizes:
-    """How many bytes the files of each of a node's databases take.
+    """The cached on-disk size of each of a node's databases, in bytes.
 
     Args:
-        places: The directory of each.
-        clock: Seconds that only go forward.
-        aside: Runs long work in a thread.
+        places: The directory of each database.
+        clock: Returns monotonic time in seconds.
+        aside: Runs a slow function in a thread.
     """
 
     def __init__(
@@ -152,7 +151,7 @@ class DatabaseSizes:
         self._measuring = asyncio.Lock()
 
     async def now(self) -> Sequence[int]:
-        """The sizes, at most `MEASURE_SECONDS` old."""
+        """Return the sizes, measured at most `MEASURE_SECONDS` ago."""
         async with self._measuring:
             if self._clock() - self._measured_at >= MEASURE_SECONDS:
                 self._found = await self._aside(lambda: [*map(directory_bytes, self._places)])
@@ -161,7 +160,9 @@ class DatabaseSizes:
 
 
 def directory_bytes(directory: Path) -> int:
-    """The size of all files in a directory and below; some may vanish meanwhile."""
+    """Return the total size of the files under a directory, ignoring any that are deleted
+    meanwhile.
+    """
     total = 0
     for place, _, files in os.walk(directory):
         for file in files:
@@ -171,28 +172,30 @@ def directory_bytes(directory: Path) -> int:
 
 
 def make_ballast(directory: Path, size: int, space: DiskUsage, percent_min: float) -> int:
-    """Make the ballast, unless it is there, or would bring the disk near its watermark, or would
-    take the room that opening a database needs.
+    """Create the ballast unless it exists or there is too little free space.
+
+    It is not created if that would bring the disk near its watermark or leave too little space to
+    open a database.
 
     Args:
-        size: How many bytes are wished for; 0: none.
+        size: The requested size in bytes, or 0 for no ballast.
 
     Returns:
-        How large it is now.
+        The resulting size of the ballast.
     """
     path = directory / BALLAST_FILE
     size = min(size, int(space.total * BALLAST_SHARE_MAX))
     if path.exists():
         if path.stat().st_size >= size > 0:
             return path.stat().st_size
-        path.unlink()  # half made, or of another size
+        path.unlink()  # incomplete, or of the wrong size
     left = DiskUsage(space.free - size, space.total)
     if size <= 0 or left.percent < percent_min * LIFT or left.free < OPENING_BYTES:
         return 0
     handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         portable.allocate(handle, size)
-    except OSError as error:  # not enough free space after all: continue without
+    except OSError as error:  # not enough free space after all, so continue without it
         log.warning("failed to create a ballast file of %d bytes: %s", size, error.strerror)
         path.unlink()
         return 0
@@ -202,7 +205,7 @@ def make_ballast(directory: Path, size: int, space: DiskUsage, percent_min: floa
 
 
 def release_ballast(directory: Path) -> int:
-    """Delete the ballast; returns how many bytes that freed, 0 if there was none."""
+    """Delete the ballast and return the number of bytes freed, or 0 if there was none."""
     path = directory / BALLAST_FILE
     try:
         size = path.stat().st_size

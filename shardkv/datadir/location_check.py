@@ -1,5 +1,8 @@
-"""Whether a place can hold a node's data. Every command that makes or runs nodes asks before it
-makes anything. So all say it in one way, by the path that the user gave."""
+"""Checks whether a path can hold a node's data.
+
+Every command that creates or runs nodes calls this before it creates anything, so all of them
+report the same errors, using the path that the user gave.
+"""
 
 import os
 import shutil
@@ -13,16 +16,16 @@ from shardkv.datadir.disk_space import OPENING_BYTES
 
 
 def check(place: Path, *, new: bool) -> None:
-    """Refuse a place that cannot hold a node.
+    """Reject a path that cannot hold a node's data.
 
     Args:
-        place: A directory, which need not be there.
-        new: Whether data is to be made there. A node that is there already may have a ballast to
-            give up when the disk is full, so it judges the room itself.
+        place: A directory, which need not exist.
+        new: Whether new data will be created there. Free space is not checked for an existing node,
+            which may have a ballast to release and checks the space itself.
 
     Raises:
-        DataUnusable: it is a file or a link to nothing, cannot be written, or its disk is full.
-            Nothing was touched.
+        DataUnusable: The path is a file or a dangling link, is not writable, or is on a full disk.
+            Nothing was changed.
     """
     with unusable(place):
         if place.is_symlink() and not place.exists():
@@ -36,7 +39,7 @@ def check(place: Path, *, new: bool) -> None:
             what = "is a file" if above == place else f"{above} is a file"
             raise DataUnusable(f"{place}: {what}, but a directory is required")
         if not new and above != place:
-            return  # nothing is there, and nothing is to be made
+            return  # the path does not exist and will not be created
         if not os.access(above, os.W_OK | os.X_OK, effective_ids=True):
             is_read_only = os.statvfs(above).f_flag & os.ST_RDONLY
             why = (
@@ -55,14 +58,10 @@ def check(place: Path, *, new: bool) -> None:
 
 @contextmanager
 def unusable(place: Path) -> Iterator[None]:
-    """Tell an error of the system as one of the place.
-
-    Raises:
-        DataUnusable: in place of an OSError.
-    """
+    """Convert an `OSError` in the block to a `DataUnusable` that names `place`."""
     try:
         yield
-    except CannotListen:  # an OSError, too, and about a port
+    except CannotListen:  # also an OSError, but about a port
         raise
     except OSError as error:
         why = error.strerror or str(error)

@@ -1,22 +1,22 @@
-"""A node's directory: how it is made, found and opened.
+"""A node's data directory: its layout, creation, locking and opening.
 
-    node.yaml             settings (`shardkv init` wrote them; yours to edit)
-    node.log              what the node has to say, rotated
-    audit.log             logins, refusals, operators' changes and backups, rotated
-    LOCK                  locked while the node runs; holds the number of its process
-    log/                  the log database: every group's Raft log and kept writes, all synced
-    data/                 the data database: state machines; what it lacks the Raft logs replay
-    promise-a, promise-b  what the node must never forget, written in turn
-    shards                how many shards the cluster has (`shard_count.py`); found again if lost
-    endpoints             where the cluster's nodes were last heard of; may be lost
-    node.secret           what the nodes share to know each other (`node_secret.py`)
-    access                who may do what, as the controller said last (`access_file.py`)
-    nodes                 which nodes there are, as the controller said last; may be lost
-    restarts              how often it was started again lately; may be lost
-    founder               empty; there only if the cluster's id was drawn here (`shardkv auto`)
-    new                   empty; there until the node is given its first replica
+    node.yaml             settings, written by `shardkv init`; may be edited
+    node.log              the node's log output, rotated
+    audit.log             logins, rejections, operator changes and backups, rotated
+    LOCK                  locked while the node runs; contains its PID
+    log/                  the log database (WAL): Raft logs and hinted writes, always synced
+    data/                 the data database: state machines; Raft log replay restores lost writes
+    promise-a, promise-b  the promise (state that must never be lost), written alternately
+    shards                the number of shards (`shard_count.py`); re-created if lost
+    endpoints             the last known addresses of the cluster's nodes; may be lost
+    node.secret           the shared secret for node authentication (`node_secret.py`)
+    access                the last user table from the controller (`access_file.py`)
+    nodes                 the last list of nodes from the controller; may be lost
+    restarts              the number of recent restarts; may be lost
+    founder               empty; exists if the cluster ID was generated here (`shardkv auto`)
+    new                   empty; exists until the node gets its first replica
 
-The directory is made aside and then renamed: one that exists is whole.
+The directory is created under a temporary name and then renamed, so it is complete if it exists.
 """
 
 import asyncio
@@ -56,21 +56,20 @@ AUDIT_FILE: Final = "audit.log"
 LOCK_FILE: Final = "LOCK"
 LOCK_TRIES: Final = 3
 LOCK_PAUSE_SECONDS: Final = 0.005
-"""The pause between tries: `running_pid`, which only looks whether a node runs,
-locks it for a moment."""
+"""Delay between lock attempts. `running_pid` holds the lock briefly to check for a running node."""
 ENDPOINTS_FILE: Final = "endpoints"
 RESTARTS_FILE: Final = "restarts"
 RESTARTS_SECONDS: Final = 3600.0
-"""A node that is started again so long after it was started before has been calm."""
+"""The restart counter is reset if the previous start was at least this long ago."""
 FOUNDER_FILE: Final = "founder"
 NEW_FILE: Final = "new"
 LOG_DATABASE: Final = "log"
 DATA_DATABASE: Final = "data"
 LAST_KEY: Final = b"\xff" * 32
-"""Above every key: they begin with an ASCII letter."""
+"""A key above all stored keys, which start with an ASCII letter."""
 NEW_NODE: Final = "remove the directory and add a new node to the cluster"
 MAKING: Final = ".shardkv-making"
-"""How the name of a directory ends that is not whole yet."""
+"""The name suffix of a directory that is still being created."""
 MAKING_SECONDS_MAX: Final = 30.0
 ROWS_PER_CHECK: Final = 16
 TURN_SECONDS: Final = 0.02
@@ -79,10 +78,10 @@ PROMISES: Final = ("promise-a", "promise-b")
 
 
 def exists(directory: Path) -> bool:
-    """Whether a node's directory is there, whole or damaged.
+    """Return whether `directory` contains a node, intact or damaged.
 
     Raises:
-        DataUnusable: this user may not look.
+        DataUnusable: The directory cannot be read.
     """
     try:
         return (directory / SETTINGS_FILE).exists() or (directory / LOG_DATABASE).exists()
@@ -96,17 +95,16 @@ def exists(directory: Path) -> bool:
 
 
 def generated_cluster_id(directory: Path) -> bool:
-    """Whether the cluster's id was drawn for this very directory
-    (`process/cluster_formation.py`)."""
+    """Return whether this node generated the cluster ID (`process/cluster_formation.py`)."""
     return (directory / FOUNDER_FILE).exists()
 
 
 def secret_from_sibling_node(directory: Path, cluster: bytes) -> bytes:
-    """Return the cluster's node secret from a neighbouring node directory, or nothing.
+    """Return the cluster's node secret from a neighboring node directory, or b"" if there is none.
 
-    For `DIR/kv-1/node`, which need not exist yet, the neighbours are `DIR/kv-1/*` and `DIR/*/node`.
-    The latter must belong to this user: `DIR` may be a place such as `/tmp`, where anyone could
-    plant a secret.
+    For `DIR/kv-1/node`, which need not exist yet, the neighbors are `DIR/kv-1/*` and `DIR/*/node`.
+    The latter must belong to this user, because `DIR` may be a shared directory such as `/tmp`,
+    where anyone could plant a secret.
     """
     directory = directory.absolute()
     cousins = (other / directory.name for other in _entries(directory.parent.parent))
@@ -116,7 +114,7 @@ def secret_from_sibling_node(directory: Path, cluster: bytes) -> bytes:
             if secret and identity(other).cluster == cluster:
                 return secret
         except (DataUnusable, ConfigError):
-            continue  # another's, or damaged: it says so itself
+            continue  # inaccessible or damaged; that node reports it itself
     return b""
 
 
@@ -135,14 +133,14 @@ def _is_ours(directory: Path) -> bool:
 
 
 class FreshNodeMarker:
-    """Whether a node never held a replica. If nobody can say, it counts as one that did."""
+    """Tracks whether a node has never held a replica. If in doubt, it counts as having held one."""
 
     def __init__(self, directory: Path) -> None:
         self._file = directory / NEW_FILE
         self._new = self._file.exists()
 
     def lasts(self, replicas: int) -> bool:
-        """Whether it is still so, now that the node holds so many. It is remembered if not."""
+        """Return whether the node is still new. Remove the marker once `replicas` is nonzero."""
         if self._new and replicas:
             self._file.unlink(missing_ok=True)
             self._new = False
@@ -157,18 +155,18 @@ def create(
     drew: bool = False,
     secret: bytes = b"",
 ) -> None:
-    """Make a node's directory, wholly or not at all.
+    """Create a node's directory atomically.
 
     Args:
-        directory: Does not exist, or is empty.
-        cluster: The cluster's id, 16 bytes.
-        settings: What `node.yaml` says; at least `node`.
-        drew: Whether the cluster's id was drawn for it.
-        secret: What the nodes of the cluster share; empty: nothing, or it lies elsewhere.
+        directory: A path that does not exist or is an empty directory.
+        cluster: The 16-byte cluster ID.
+        settings: The contents of `node.yaml`, which must include `node`.
+        drew: Whether the cluster ID was generated for this node.
+        secret: The shared node secret. Empty if there is none or it is stored elsewhere.
 
     Raises:
-        ConfigError: a disk is mounted there.
-        DataUnusable: something is there already, and was not touched; or nothing can be made.
+        ConfigError: The path is a mount point.
+        DataUnusable: The directory is not empty and was left unchanged, or it cannot be created.
     """
     check_place(directory)
     with location_check.unusable(directory):
@@ -181,8 +179,8 @@ def create(
                 f"{directory}: is not empty and does not contain a node; nothing was changed. "
                 "Use a new or empty directory"
             )
-        aside = directory.with_name(f".{directory.name}{MAKING}")  # by a name that is only ours
-        if aside.exists():  # an earlier attempt died
+        aside = directory.with_name(f".{directory.name}{MAKING}")  # only shardkv uses this name
+        if aside.exists():  # left by an interrupted attempt
             shutil.rmtree(aside)
         aside.mkdir(mode=0o700)
         asyncio.run(_fill(aside, NodeIdentity(cluster, NodeId(str(settings["node"])))))
@@ -200,10 +198,10 @@ def create(
 
 
 def check_place(directory: Path) -> None:
-    """Refuse a place to which a node's directory, which is made beside it, cannot be renamed.
+    """Reject a path that cannot be the target of the rename that creates a node's directory.
 
     Raises:
-        ConfigError: a disk is mounted there, and no node is on it.
+        ConfigError: The path is a mount point that contains no node.
     """
     if not exists(directory) and directory.is_mount():
         raise ConfigError(
@@ -213,29 +211,32 @@ def check_place(directory: Path) -> None:
 
 
 def count_restart(directory: Path) -> int:
-    """Note that the node starts. Returns how often it was started again lately, each time within an
-    hour of the time before; 0: it never was. A wall clock that is wrong makes it rest for too long,
-    or too briefly, and nothing else."""
+    """Record a start, and return the number of consecutive restarts within an hour of each other.
+
+    The first start returns 0. A wrong wall clock only makes the node's restart backoff too long or
+    too short.
+    """
     file = directory / RESTARTS_FILE
     try:
         calm = not 0 <= time.time() - file.stat().st_mtime < RESTARTS_SECONDS
         before = 0 if calm else int(file.read_text())
-    except (OSError, ValueError):  # it starts for the first time, or the file is damaged
+    except (OSError, ValueError):  # the first start, or a damaged file
         before = -1
     try:
         file.write_text(f"{before + 1}\n")
-    except OSError as error:  # a full disk, perhaps: it rests as after its first restart
+    except OSError as error:  # perhaps a full disk; back off as after the first restart
         log.warning("failed to write %s: %s", file, error)
     return before + 1
 
 
 @contextmanager
 def _one_at_a_time(parent: Path) -> Iterator[None]:
-    """Let one process at a time make something in a directory. The system releases the lock when a
-    process ends, and no file is left.
+    """Lock `parent` so that only one process at a time creates a directory in it.
+
+    The OS releases the lock when the process exits, and no lock file is left behind.
 
     Raises:
-        DataInUse: another process holds the lock for `MAKING_SECONDS_MAX`.
+        DataInUse: Another process held the lock for `MAKING_SECONDS_MAX`.
     """
     handle = os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     until = time.monotonic() + MAKING_SECONDS_MAX
@@ -249,7 +250,8 @@ def _one_at_a_time(parent: Path) -> Iterator[None]:
         try:
             yield
         finally:
-            fcntl.flock(handle, fcntl.LOCK_UN)  # a child that was forked meanwhile has it open too
+            # a child forked in the meantime shares the descriptor
+            fcntl.flock(handle, fcntl.LOCK_UN)
     finally:
         os.close(handle)
 
@@ -276,7 +278,7 @@ async def _fill(directory: Path, identity: NodeIdentity) -> None:
 
 
 class PromiseFiles:
-    """The two copies of a node's promise, and the thread that writes them."""
+    """The two copies of a node's promise file, and the thread that writes them."""
 
     def __init__(self, directory: Path, on_failure: OnFailure = abort_process) -> None:
         self._worker = worker = Worker("promise")
@@ -286,15 +288,18 @@ class PromiseFiles:
         self.slots = first, second
 
     def close(self) -> None:
-        """Let the thread finish, and close the files."""
+        """Wait for the thread to finish, and close the files."""
         self._worker.stop()
         for slot in self.slots:
             slot.close()
 
 
 def remember_endpoints(directory: Path, addresses: Sequence[str]) -> None:
-    """Keep where the cluster's nodes take calls. It is needed at a start if all nodes that
-    `node.yaml` names are gone by then. A failure is logged and changes nothing."""
+    """Persist the client addresses of the cluster's nodes.
+
+    They are needed at startup if all the nodes in `node.yaml` are gone by then. A failure is only
+    logged.
+    """
     try:
         replace_file(directory / ENDPOINTS_FILE, "".join(f"{to}\n" for to in addresses))
     except OSError as error:
@@ -302,7 +307,7 @@ def remember_endpoints(directory: Path, addresses: Sequence[str]) -> None:
 
 
 def remembered_endpoints(directory: Path) -> list[str]:
-    """What `remember_endpoints` kept last, without what is no address."""
+    """Return the addresses saved by `remember_endpoints`, skipping invalid lines."""
     try:
         lines = (directory / ENDPOINTS_FILE).read_text(encoding="utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
@@ -319,13 +324,16 @@ def remembered_endpoints(directory: Path) -> list[str]:
 
 
 class NodeLock:
-    """Held while a node runs on its directory. The system releases it when the process ends."""
+    """An exclusive lock on a running node's directory. The OS releases it when the process
+    exits.
+    """
 
     def __init__(self, directory: Path) -> None:
-        """
+        """Acquire the lock.
+
         Raises:
-            DataUnusable: no node was made there. Nothing is created.
-            DataInUse: another process runs on it.
+            DataUnusable: The directory contains no node. Nothing is created.
+            DataInUse: Another process is using the directory.
         """
         if not exists(directory):
             if (directory / cluster_file.NAME).exists():
@@ -364,15 +372,15 @@ class NodeLock:
 
 
 def running_pid(directory: Path) -> int | None:
-    """The number of the process that runs on a node's directory; None if none does.
+    """Return the PID of the process running on a node's directory, or None if there is none.
 
     Raises:
-        DataInUse: one does, but has not written its number yet.
+        DataInUse: A process holds the lock but has not written its PID yet.
     """
     try:
         handle = os.open(directory / LOCK_FILE, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        return None  # it has never run
+        return None  # the node has never run
     try:
         fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except OSError as error:
@@ -384,15 +392,15 @@ def running_pid(directory: Path) -> int | None:
             raise DataInUse(f"{directory}: in use by {by}: a node is starting there") from error
         return int(written)
     finally:
-        os.close(handle)  # and with it the lock, if we got it
+        os.close(handle)  # also releases the lock if it was acquired
     return None
 
 
 def identity(directory: Path) -> NodeIdentity:
-    """Whose directory it is, by its promise. Nothing is written, and no database is opened.
+    """Read a node's identity from its promise, without writing anything or opening a database.
 
     Raises:
-        DataUnusable: both copies of the promise are damaged or gone.
+        DataUnusable: Both copies of the promise are damaged or missing.
     """
     promises = PromiseFiles(directory)
     try:
@@ -410,7 +418,7 @@ def identity(directory: Path) -> NodeIdentity:
 
 @dataclass(frozen=True, slots=True)
 class NodeDatabases:
-    """A node's databases, checked and open."""
+    """A node's open and verified databases."""
 
     log_disk: LevelDB
     data_disk: LevelDB
@@ -418,10 +426,11 @@ class NodeDatabases:
     promises: PromiseFiles
 
     async def close(self) -> None:
-        """Write the last promise and close both; nothing may be under way.
+        """Write the final promise and close both databases. No operation may be in flight.
 
         Raises:
-            StorageFailed: the promise was not written, as after any earlier failure. All is closed.
+            StorageFailed: The promise was not written, as is the case after any earlier failure.
+                Everything is closed regardless.
         """
         try:
             await self.log_store.close()
@@ -432,11 +441,12 @@ class NodeDatabases:
 
 
 async def verify_all_rows(disk: LevelDB) -> None:
-    """Read every row once, so that a damaged table is found now, and not in a month by whoever asks
-    for a row in it. LevelDB checks each block as it is read, and ends the process if one is bad.
+    """Read every row once, so that a damaged table is detected at startup instead of by a later
+    read.
 
-    This reads about 300 MB a second. The loop gets its turn in between, so a starting node answers
-    calls.
+    LevelDB verifies each block as it is read, and a bad block terminates the process. The scan
+    reads about 300 MB per second and yields to the event loop, so a starting node still responds to
+    RPCs.
     """
     loop = asyncio.get_running_loop()
     told = began = loop.time()
@@ -461,17 +471,17 @@ async def open_databases(
     bloom_filter_bits: int = 0,
     on_failure: OnFailure = abort_process,
 ) -> NodeDatabases:
-    """Open both databases and check them against the promise.
+    """Open both databases and verify them against the promise.
 
     Args:
-        compression: For tables of the data that are written from now on; each table says what it
-            has.
-        bloom_filter_bits: For each key in such tables; 0: they have no filter.
-        on_failure: Called at the first write or sync that fails. If it returns, the database raises
-            StorageFailed, then and at every further write.
+        compression: The compression of newly written data tables. Each table records its own.
+        bloom_filter_bits: Bloom filter bits per key in those tables, or 0 for no filter.
+        on_failure: Called on the first failed write or sync. If it returns, the database raises
+            `StorageFailed` for that write and every later one.
 
     Raises:
-        DataUnusable: damaged, cut, missing, another node's or newer; says which, and what to do.
+        DataUnusable: A database is damaged, truncated or missing, belongs to another node, or is
+            from a newer version. The message says which, and what to do.
     """
     for database in (LOG_DATABASE, DATA_DATABASE):
         if not (directory / database).exists():

@@ -1,8 +1,10 @@
-"""`DIR/node.secret`: what the nodes of a cluster share, by which they know each other where no
-certificate is asked for. Whoever can read it may do everything in the cluster.
+"""`DIR/node.secret`: the shared secret with which nodes authenticate without certificates.
 
-`up` and `restore` make one for all nodes that they make, and so does `auto` where all seeds are on
-one machine. A node that comes later takes it from a directory beside its own, or is given a copy.
+Anyone who can read it has full access to the cluster.
+
+`up` and `restore` generate one secret for all the nodes that they create, and so does `auto` if all
+seeds are on one machine. A node that joins later takes the secret from a neighboring directory, or
+must be given a copy.
 """
 
 import secrets
@@ -20,13 +22,13 @@ BYTES_MIN: Final = 32
 
 
 def read(directory: Path, elsewhere: Path | None = None) -> bytes:
-    """The secret of a node; empty: it was never given one.
+    """Return a node's secret, or b"" if it has none.
 
     Args:
-        elsewhere: The setting `node_secret_file`.
+        elsewhere: The value of the `node_secret_file` setting.
 
     Raises:
-        ConfigError: the file cannot be read, or what it says could be guessed.
+        ConfigError: The file cannot be read, or the secret is too short.
     """
     file = elsewhere or directory / FILE
     if elsewhere is None and _is_absent(file):
@@ -52,7 +54,7 @@ def _is_absent(file: Path) -> bool:
 
 
 def shared_by(directories: Iterable[Path]) -> bytes:
-    """The secret of the first of these nodes that has one; a new one if none has."""
+    """Return the secret of the first of these nodes that has one, or generate a new one."""
     found = (read(directory) for directory in directories)
     return next(filter(None, found), None) or secrets.token_hex(BYTES_MIN).encode()
 
@@ -62,5 +64,7 @@ def write(directory: Path, secret: bytes) -> None:
 
 
 def proof(secret: bytes, cluster: bytes, sender: str) -> Callable[[str], bytes] | None:
-    """What `sender` shows at an address to be taken for a node; None: it cannot."""
+    """Return a function that computes `sender`'s node proof for an address, or None without a
+    secret.
+    """
     return (lambda to: node_proof(secret, cluster, sender, to)) if secret else None

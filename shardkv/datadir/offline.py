@@ -1,7 +1,8 @@
-"""What the directory of a node that does not run holds of its groups; the directory stays as it is.
+"""Read-only inspection of the replicas in a stopped node's directory.
 
-Opening a LevelDB database changes it, and so does opening a node's log (the boot number). So the
-log database and the promise are copied aside, and the copy is opened and checked entry by entry.
+Opening a LevelDB database modifies it, and opening a node's log store updates its boot number. The
+log database and the promise are therefore copied to a temporary directory, and the copy is opened
+and verified entry by entry.
 """
 
 import asyncio
@@ -22,29 +23,29 @@ from shardkv.protocol.recovery import SurvivingReplica, voters_of
 from shardkv.util.text import quoted
 
 SPARE_BYTES: Final = 16 * MIB
-"""Room beyond the copy: for the promise, and for tables that LevelDB merges meanwhile."""
+"""Space needed in addition to the copy, for the promise and for LevelDB compactions."""
 
 
 class NoRoom(ShardKVError):
-    """There is no room for a copy, so nothing was read."""
+    """There is not enough free space for the temporary copy, so nothing was read."""
 
 
 class DirectoryContents(NamedTuple):
-    """What a node's directory holds."""
+    """A summary of the contents of a node's directory."""
 
     directory: Path
-    cluster: bytes  # the id of the node's cluster
+    cluster: bytes  # the cluster ID
     replicas: tuple[SurvivingReplica, ...]
-    kept: int = 0  # keys whose writes it has yet to hand over
+    kept: int = 0  # number of keys with undelivered hinted writes
 
 
 def read(directory: Path) -> DirectoryContents:
-    """Every replica in a node's directory, with how far its log goes.
+    """Return every replica in a node's directory, with the position of its log.
 
     Raises:
-        DataUnusable: no node is there, or its log is damaged or less than it had promised.
-        DataInUse: the node runs.
-        NoRoom: for the copy.
+        DataUnusable: The directory contains no node, or its log is damaged or behind its promise.
+        DataInUse: The node is running.
+        NoRoom: There is not enough space for the temporary copy.
     """
     lock = node_directory.NodeLock(directory)
     try:
@@ -63,9 +64,11 @@ def read(directory: Path) -> DirectoryContents:
 
 
 def _check_room(directory: Path, copy: Path) -> None:
-    """Without room, the copy would be called damaged, and the node might be given up for that."""
+    """Check the free space first: a truncated copy would look damaged, and the node might be
+    abandoned.
+    """
     sizes = [(path.suffix, path.stat().st_size) for path in _files(directory)]
-    # What is only in LevelDB's own log goes into tables when the copy is opened.
+    # Opening the copy rewrites the contents of LevelDB's WAL as tables.
     needed = sum(size * (2 if suffix == ".log" else 1) for suffix, size in sizes) + SPARE_BYTES
     free = shutil.disk_usage(copy).free
     if free < needed:

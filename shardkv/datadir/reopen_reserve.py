@@ -1,12 +1,13 @@
-"""Room to open a store again: an embedded store takes no writes that would use it up.
+"""The disk space reserve that lets an embedded store be reopened.
 
-LevelDB writes anew before it deletes: its log as a table, when that is full and when the database
-is opened, and tables as others when it merges them. So a disk that is full to the last byte ends a
-store and keeps it closed: not even a delete could make room. Therefore writes are refused while
-less is free than that takes. A small store takes little, so it may live on a small volume.
+LevelDB writes new files before it deletes old ones. It flushes its WAL to a table when the WAL is
+full or the database is opened, and it rewrites tables during compaction. A completely full disk
+therefore stops a store and prevents it from reopening, so not even a delete could free space. For
+this reason, writes are rejected while the free space is below what those steps need. The reserve
+grows with the store, so a small store can use a small volume.
 
-A node of a cluster has a watermark in percent instead (`disk_space.py`): there the other nodes go
-on.
+A cluster node uses a percentage watermark instead (`disk_space.py`), because the other nodes keep
+serving.
 """
 
 import contextlib
@@ -18,22 +19,22 @@ from shardkv.datadir.disk_space import DiskUsage
 from shardkv.limits import MIB
 
 LOOK_SECONDS: Final = 0.05
-"""An answer holds so long. An idle store never looks."""
+"""How long a result is cached. An idle store never checks the disk."""
 ARRIVING_BYTES: Final = 8 * MIB
-"""What may be written before the next look."""
+"""Allowance for the data written before the next check."""
 MERGED_BYTES_MAX: Final = 64 * MIB
-"""What LevelDB writes in one merge."""
+"""The most that LevelDB writes in one compaction."""
 PLENTY_BYTES: Final = 1024 * MIB
-"""With so much free the store's files need not be looked at."""
+"""With this much free space, the store's files need not be measured."""
 
 
 class ReopenReserve:
-    """Says, when asked, whether the volume has room for one more write.
+    """A callable that returns whether the volume has enough free space for another write.
 
     Args:
-        directory: The store's.
-        look: Gives the volume as it is now. If it fails, the last answer holds.
-        clock: Seconds that only rise.
+        directory: The store's directory.
+        look: Returns the current usage of the volume. If it fails, the last result is kept.
+        clock: Returns monotonic time in seconds.
     """
 
     def __init__(
@@ -47,13 +48,16 @@ class ReopenReserve:
         now = self._clock()
         if now >= self._until:
             self._until = now + LOOK_SECONDS
-            with contextlib.suppress(OSError):  # a file was deleted as it was looked at: look again
+            # a file was deleted during the check; retry next time
+            with contextlib.suppress(OSError):
                 free = self._look().free
                 self._roomy = free >= PLENTY_BYTES or free >= self._needed()
         return self._roomy
 
     def _needed(self) -> int:
-        """Bytes for the databases' logs as tables, for a merge, and for what is under way."""
+        """Return the bytes needed to flush the WALs, run one compaction and finish pending
+        writes.
+        """
         sizes = {file: file.stat().st_size for file in self._directory.glob("*/*")}
         logs = sum(size for file, size in sizes.items() if file.suffix == ".log")
         return logs + min(sum(sizes.values()), MERGED_BYTES_MAX) + ARRIVING_BYTES

@@ -1,20 +1,21 @@
-"""How many shards the cluster has: found out, checked and remembered by each node.
+"""How a node determines, verifies and persists the cluster's number of shards.
 
-The number is fixed when the cluster is founded. Every replica applies the same log to as many
-shards, so a replica that counts others makes another state of it, or none. Therefore the number is
-no setting of a node, though `shards:` may stand among its settings: those are edited, and a line
-that is lost there must change nothing. `DIR/shards` remembers it beside the node's identity, with a
-checksum, so that a number that was changed by hand is not believed.
+The number is fixed at bootstrap. A replica that applies the log with a different number would
+diverge or stop. Although `shards:` may appear in a node's settings, it is therefore not treated as
+an ordinary setting: settings get edited, and losing that line must not change anything.
+`DIR/shards` stores the number next to the node's identity, with a checksum so that a manual edit is
+detected and ignored.
 
-A directory that was made before there was such a file gets one at its next start. What is certain,
-in this order:
+A directory that predates this file gets one at its next start. The number is taken from the first
+available of these sources:
 
-1. the configurations that a group of the store has applied here, and those in its log. They come
-   from the controller's leader, whoever that was, and not from this node's settings;
-2. the controller's rows. They come last, since this node may have written them by a wrong setting.
-   If the groups here know better, the controller's replica stops alone, and says why;
-3. what the nodes that run say, if they agree;
-4. the settings, and then the first configuration that is heard of has to confirm them.
+1. The configurations that a local store group has applied or has in its log. They come from the
+   controller's leader, not from this node's settings.
+2. The controller's rows. They rank below the groups because this node may have written them using a
+   wrong setting. If the local groups disagree with them, only the controller replica stops, and it
+   reports why.
+3. The running nodes, if they agree.
+4. The settings, which the first configuration received must then confirm.
 """
 
 import asyncio
@@ -50,7 +51,7 @@ PAGE_BYTES: Final = 256 * 1024
 
 _LINE: Final = re.compile(r"([1-9][0-9]{0,4}) ([0-9a-f]{8})\n", re.ASCII)
 _HEADS: Final = tuple(encode(one)[:3] for one in (Configure(b""), Abandoned(b"", arriving=False)))
-"""How the commands begin that hold a configuration: so no other one is decoded to find them."""
+"""The prefixes of the commands that contain a configuration, so that no others need decoding."""
 _PLACES: Final = {
     "flag": "--shards",
     "environment": sources.variable("shards"),
@@ -61,19 +62,19 @@ Ask = Callable[[], Awaitable[Iterable[NodeStatus | None]]]
 
 
 class KnownShardCount(NamedTuple):
-    """How many shards there are, as this node knows it."""
+    """The number of shards as known to this node."""
 
     nshards: int
-    certain: bool  # else the first configuration that is heard of has to confirm it
+    certain: bool  # if False, the first configuration received must confirm it
 
 
 def remember(directory: Path, nshards: int) -> None:
-    """Write the number down, durably."""
+    """Persist the number of shards durably."""
     replace_file(directory / FILE, f"{nshards} {_checksum(nshards)}\n")
 
 
 def remembered(directory: Path) -> int | None:
-    """The number that was written down; None if there is none, or none that can be believed."""
+    """Return the persisted number of shards, or None if it is missing or invalid."""
     path = directory / FILE
     try:
         text = path.read_bytes().decode("ascii", "replace")
@@ -94,10 +95,10 @@ def _checksum(nshards: int) -> str:
 
 
 def check(directory: Path, settings: Settings, nshards: int) -> None:
-    """Refuse settings that name another number. None at all is right as well.
+    """Reject settings that specify a different number of shards. Omitting the setting is allowed.
 
     Raises:
-        ConfigError: names both, and where the wrong one stands.
+        ConfigError: The numbers differ. The message gives both, and the source of the wrong one.
     """
     given, origin = settings.config.shards, settings.origins["shards"]
     if origin in _PLACES and given != nshards:
@@ -115,14 +116,14 @@ async def count(
     data_disk: Disk,
     ask: Ask | None = None,
 ) -> KnownShardCount:
-    """Find out how many shards there are, check the settings against it, and write it down.
+    """Determine the number of shards, check the settings against it, and persist it.
 
     Args:
-        ask: Asks other nodes how they are.
+        ask: Returns the status of other nodes.
 
     Raises:
-        ConfigError: the settings name another number.
-        DataUnusable: the node remembers another number than its data is for.
+        ConfigError: The settings specify a different number.
+        DataUnusable: The persisted number does not match the node's data.
     """
     known = remembered(directory)
     found = await _held(log_store, data_disk, logs_too=known is None)
@@ -144,10 +145,10 @@ async def count(
 
 
 def agreed(statuses: Iterable[NodeStatus | None]) -> int | None:
-    """How many shards the nodes that run say there are; None if none runs.
+    """Return the number of shards that the running nodes report, or None if none is running.
 
     Raises:
-        ConfigError: they do not agree.
+        ConfigError: The nodes disagree.
     """
     told = {
         status.nshards: status.node
@@ -164,7 +165,9 @@ def agreed(statuses: Iterable[NodeStatus | None]) -> int | None:
 
 
 async def _held(log_store: LogStore, data_disk: Disk, *, logs_too: bool) -> int | None:
-    """What the replicas on this disk say; None if they have not heard of any configuration."""
+    """Return the number of shards according to the local replicas, or None if they have no
+    configuration.
+    """
     gids = [record.gid for record in log_store.replicas()]
     groups = [gid for gid in gids if gid != CONTROLLER]
     for gid in groups:
@@ -172,7 +175,7 @@ async def _held(log_store: LogStore, data_disk: Disk, *, logs_too: bool) -> int 
         try:
             if row is not None:
                 return len(decode_config(decode_config_row(row)).shards)
-        except (BadConfig, RowDamaged) as error:  # its replica will stop, and say so
+        except (BadConfig, RowDamaged) as error:  # the replica will stop and report it
             log.warning("group %d: failed to read its configuration: %s", gid, error)
     if not logs_too:
         return None
@@ -183,8 +186,11 @@ async def _held(log_store: LogStore, data_disk: Disk, *, logs_too: bool) -> int 
 
 
 async def _in_log(log_store: LogStore, gid: GroupId) -> int | None:
-    """What the first configuration in a group's log says. It does not matter whether that entry is
-    committed: the leader that proposed it had the configuration from the controller."""
+    """Return the number of shards in the first configuration in a group's log, or None.
+
+    The entry need not be committed, because the leader that proposed it got the configuration from
+    the controller.
+    """
     index, end = log_store.start(gid).last.index + 1, Index(log_store.last(gid).index + 1)
     while index < end:
         for entry in log_store.read(gid, Index(index), end, PAGE_BYTES):
@@ -194,7 +200,7 @@ async def _in_log(log_store: LogStore, gid: GroupId) -> int | None:
             for command in decode_entry(entry):
                 if command.startswith(_HEADS) and (found := _of_command(command)) is not None:
                     return found
-        await asyncio.sleep(0)  # the node answers calls meanwhile
+        await asyncio.sleep(0)  # let the node serve RPCs during the scan
     return None
 
 
@@ -203,5 +209,5 @@ def _of_command(command: bytes) -> int | None:
         decoded = decode(command)
         assert isinstance(decoded, Configure | Abandoned), decoded
         return len(decode_config(decoded.config).shards)
-    except (BadConfig, StopReplica):  # newer: the replica will stop, and say so
+    except (BadConfig, StopReplica):  # a newer format; the replica will stop and report it
         return None

@@ -1,5 +1,5 @@
-"""Everything that one node runs above its replicas, whatever the process around it.
+"""The services that a node runs on top of its Raft replicas, independent of the host process.
 
-Begin with `assembly.py`: it puts the servers of a node's groups together. `embedded.py` runs them
-inside the caller's process, `shardkv/process/node.py` in a process of their own.
+Start with `assembly.py`, which wires up the servers of a node's groups. `embedded.py` runs them
+inside the caller's process, and `shardkv/process/node.py` in a dedicated process.
 """

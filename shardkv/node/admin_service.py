@@ -1,8 +1,8 @@
-"""A node's answers to operators' tools: how it is, and the explicit commands by which groups grow.
+"""The `admin.*` RPCs: node status, group bootstrap, replica creation and membership changes.
 
-Nothing here is ever done because of a Raft message. Each command that creates something names the
-process that it is for (`boot`). So a command that was delayed does nothing to a node that was
-started again since, perhaps on an empty disk.
+These actions happen only on an explicit command, never in response to a Raft message. Each command
+that creates something names the process incarnation that it is meant for (`boot`). A delayed
+command therefore has no effect on a node that has restarted since, possibly with an empty disk.
 """
 
 import asyncio
@@ -56,16 +56,16 @@ from shardkv.protocol.fields import GID_MAX
 log = logging.getLogger("shardkv.admin_service")
 
 COMMIT_SECONDS: Final = 4.0
-"""How long a change of members may take to be committed before the caller is told to look again."""
+"""How long to wait for a membership change to commit before telling the caller to check again."""
 POLL_SECONDS: Final = 0.005
 
 
 class Groups(Protocol):
-    """What the node runs on its replicas, as this service sees it."""
+    """The interface to the node's group services that `AdminService` needs."""
 
     @property
     def client(self) -> ControllerClient:
-        """The node's client of the controller."""
+        """The node's controller client."""
         ...
 
     async def start(self, gid: GroupId) -> None:
@@ -73,25 +73,25 @@ class Groups(Protocol):
         ...
 
     async def check_new_members(self, gid: GroupId, nodes: Sequence[str]) -> None:
-        """Raise `Refused` unless these nodes read the feature level of a group led here."""
+        """Raise `Refused` unless these nodes support the feature level of a group led here."""
         ...
 
     def config_number(self, gid: GroupId) -> int:
-        """Of the configuration that a store group has applied; 0 if none."""
+        """Return the number of the configuration that a store group has applied, or 0 if none."""
         ...
 
     def shards(self, gid: GroupId) -> tuple[ShardStatus, ...]:
-        """The shards that a store group holds, awaits or gives away."""
+        """Return the status of a store group's owned, incoming and outgoing shards."""
         ...
 
 
 class AdminService:
-    """Serves the `admin.*` calls of one node.
+    """Serves the `admin.*` RPCs of one node.
 
     Args:
-        facts: What the node says of itself; the replicas are filled in here.
-        boot: Tells this process of the node from any other.
-        rng: For uuids and incarnations: a source that nobody can guess or repeat.
+        facts: Returns the node's status without its replicas, which this service adds.
+        boot: Identifies this incarnation of the node.
+        rng: Generates UUIDs and incarnation numbers. It must be unpredictable and never repeat.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class AdminService:
         self._creating = asyncio.Lock()
 
     def serve(self, transport: Transport) -> None:
-        """Answer on a transport."""
+        """Register the RPC handlers on `transport`."""
         transport.serve(admin.STATUS, rpc_handler(Nothing, self.status))
         transport.serve(admin.CREATE_GROUP, rpc_handler(CreateGroup, self.create_group))
         transport.serve(admin.CREATE_REPLICA, rpc_handler(CreateReplica, self.create_replica))
@@ -114,20 +114,21 @@ class AdminService:
         transport.serve(admin.STANDING, rpc_handler(AskStanding, self.standing))
 
     async def status(self, _: Nothing) -> NodeStatus:
-        """How this node is, from what it knows by itself."""
+        """Return the node's status from local state only."""
         return self.full_status()
 
     def full_status(self) -> NodeStatus:
-        """The node's facts with its replicas'."""
+        """Return the node's status, including that of its replicas."""
         replicas = tuple(
             self._replica_status(replica) for _, replica in sorted(self._host.replicas.items())
         )
         return self._facts()._replace(replicas=replicas)
 
     async def create_group(self, command: CreateGroup) -> GroupCreated:
-        """Give birth to a group with one voter, this node; the uuid is drawn here and synced.
+        """Bootstrap a group with this node as its only voter, under a new UUID that is synced to
+        disk.
 
-        If the group is here already, the answer is the uuid that it has.
+        If the group already exists here, return its UUID.
         """
         self._for_this_incarnation(command.boot)
         if command.gid > GID_MAX:
@@ -142,14 +143,14 @@ class AdminService:
             uuid = GroupUuid(self._rng.randbytes(16))
             try:
                 await self._host.found_group(gid, uuid, self._rng.getrandbits(63))
-            except ReplicaRefused as error:  # it was dropped here: the group lives elsewhere
+            except ReplicaRefused as error:  # dropped here, so the group exists elsewhere
                 raise Refused("ALREADY_EXISTS", str(error)) from None
             await self._groups.start(gid)
         log.info("group bootstrapped", extra={"gid": gid, "uuid": uuid.hex()})
         return GroupCreated(uuid)
 
     async def create_replica(self, command: CreateReplica) -> Done:
-        """Create a blank replica under an id that the group's log has just given."""
+        """Create an empty replica with an ID that the group's log has just assigned."""
         self._for_this_incarnation(command.boot)
         gid, uuid = GroupId(command.gid), GroupUuid(command.uuid)
         record = ReplicaRecord(gid, uuid, ReplicaId(command.replica), self._rng.getrandbits(63))
@@ -169,9 +170,12 @@ class AdminService:
         return Done()
 
     async def _make_room(self, here: ReplicaRecord, uuid: GroupUuid) -> None:
-        """Delete the replica that is here, to make room for one with another id. It may only go if
-        it never took part, and so has promised nothing to anybody; or if the controller has said
-        that its gid means another group by now (`recovery/service.py`)."""
+        """Delete the local replica so that one with another ID can replace it.
+
+        This is allowed only if the replica never participated in its group, and so has made no
+        promises, or if the controller has reported that its group ID now refers to a different
+        group (`recovery/service.py`).
+        """
         replica = self._host.replicas.get(here.gid)
         superseded = replica is not None and replica.stopped_because == SUPERSEDED
         blank = (superseded and here.uuid != uuid) or (
@@ -189,12 +193,14 @@ class AdminService:
         await self._host.drop_replica(here.gid)
 
     async def change_members(self, command: ChangeMembers) -> MembersChanging:
-        """Begin a change: nodes come in as learners, which become voters once they have caught up,
-        and only then do the named voters leave. The answer comes when the first entry of the change
-        is committed, and names the new replicas' ids. The rest goes by itself.
+        """Start a membership change.
 
-        A change is refused without any effect: with FAILED_PRECONDITION if it must not be, with
-        ABORTED if it has to wait.
+        New nodes join as learners and are promoted once they have caught up. Only then are the
+        given voters removed. The call returns the new replica IDs when the first entry of the
+        change is committed, and the rest proceeds automatically.
+
+        A rejected change has no effect. The code is FAILED_PRECONDITION if the change is not
+        allowed, and ABORTED if it should be retried later.
         """
         if command.add:
             nodes = [node for node, _ in command.add]
@@ -207,7 +213,7 @@ class AdminService:
         membership = replica.core.membership
         voting = {member.id for member in (*membership.voters, *membership.outgoing)}
         if command.learners and not voting.isdisjoint(remove):
-            # It was promoted before this came, which would now take a living voter away.
+            # The learner was promoted before this request arrived, so it would remove a live voter.
             raise Refused(
                 "ABORTED", "a learner to be removed has become a voter; check the status and retry"
             )
@@ -222,7 +228,7 @@ class AdminService:
             raise Refused("FAILED_PRECONDITION", str(error)) from None
         await self._committed(replica, placed)
         ids = tuple(range(first, first + len(add)))
-        # By what is committed: an id of an entry that is cut away may be given to another node.
+        # Check the committed membership: an ID from a truncated entry may go to another node.
         committed = members(replica.core.log.membership_at(replica.core.commit))
         learners = {member.id: member.node for member in committed.values()}
         if [learners.get(ReplicaId(id)) for id in ids] != [node for node, _ in add]:
@@ -233,15 +239,17 @@ class AdminService:
         return MembersChanging(ids)
 
     def _check_cost(self, replica: Replica, adding: int, remove: Sequence[ReplicaId]) -> None:
-        """Refuse what would leave the group with too few voters alive. Alive is, by this leader's
-        own heartbeats, who has answered within an election time-out."""
+        """Reject a change that would leave the group without a quorum of live voters.
+
+        A voter counts as live if it has responded to this leader within an election timeout.
+        """
         core = replica.core
         voters = core.membership.voters
         staying = [member.id for member in voters if member.id not in remove]
         if not staying or (len(staying) == len(voters) and not adding):
-            return  # no change of voters, or one that is refused for another reason
+            return  # the voters do not change, or another check rejects the change
         lived_since = asyncio.get_running_loop().time() - core.config.election_seconds_max
-        heard = {replica.id: True}  # may be alive -> whether it has answered in this term
+        heard = {replica.id: True}  # possibly live replica -> whether it has responded in this term
         for id, progress in core.progress.items():
             if progress.heard >= lived_since and not progress.lost:
                 heard[id] = progress.token > 0
@@ -273,9 +281,9 @@ class AdminService:
             ) from None
 
     async def transfer(self, command: Transfer) -> Done:
-        """Hand the leadership to another voter. The answer comes when this replica leads no more.
+        """Transfer leadership to another voter, and return once this replica has stepped down.
 
-        It does not say who leads then: the caller has to look.
+        The response does not identify the new leader, so the caller must check.
         """
         replica = self._replica(command.gid, command.uuid)
         term = replica.core.term
@@ -292,8 +300,10 @@ class AdminService:
         return Done()
 
     async def standing(self, question: AskStanding) -> MembershipStatus:
-        """What is committed here about a replica. "removed" is for ever: an id is never given
-        again, so a replica that is no member any more never will be one."""
+        """Return a replica's status in the committed membership.
+
+        "removed" is permanent, because replica IDs are never reused.
+        """
         replica = self._replica(question.gid, question.uuid)
         return MembershipStatus(standing_of(ReplicaId(question.replica), replica))
 
@@ -345,9 +355,11 @@ class AdminService:
 
 
 def standing_of(id: ReplicaId, replica: Replica) -> str:
-    """What another replica's committed membership says of a member's id; see `MembershipStatus`.
+    """Return the status of replica `id` in `replica`'s committed membership; see
+    `MembershipStatus`.
 
-    Only committed memberships count: one that is undone may have removed, or added, anybody.
+    Only a committed membership counts, because an uncommitted addition or removal may be rolled
+    back.
     """
     membership = replica.core.log.membership_at(replica.core.commit)
     if id in members(membership):

@@ -1,8 +1,8 @@
-"""What a node runs on its replicas: the servers of the controller and of the groups, put together.
+"""Assembly of a node's services: the controller server and the group servers.
 
-The parts and their order are the same in a production process (`process/node.py`), in an embedded
-store (`embedded.py`) and in the simulator (`simulator/cluster.py`). What differs is handed
-in.
+The components and their startup order are the same in a production process (`process/node.py`), an
+embedded store (`embedded.py`) and the simulator (`simulator/cluster.py`). Everything that differs
+is injected.
 """
 
 import asyncio
@@ -72,14 +72,17 @@ from shardkv.statemachine.store_machine import StoreMachine
 log = logging.getLogger("shardkv.assembly")
 
 SIGN_SECONDS: Final = 1.0
-"""How long a node that ends waits until the sign for older programs is written."""
+"""How long shutdown waits for the format marker for older versions to be written."""
 LEVEL_WITHOUT_SIGN: Final = 2
-"""A program that knows this level reads the first format of a directory alone. So a directory is
-signed when a group there goes beyond it."""
+"""The highest feature level that needs no format marker.
+
+Versions that support only this level read only the first directory format. The directory is
+therefore marked as soon as one of its groups exceeds this level.
+"""
 
 
 class _Group(NamedTuple):
-    """A group of the store, as it runs here."""
+    """The running components of one store group."""
 
     server: GroupServer
     migration: MigrationDriver
@@ -98,19 +101,20 @@ class _Group(NamedTuple):
 
 
 class GroupServices:
-    """Everything that one node runs above its replicas.
+    """All services that one node runs on top of its replicas.
 
     Args:
-        host: Holds the replicas; its owner stops it.
-        transport: The node's end for clients: calls come in and go out by it. None of the methods
-            of the store and the controller may be served on it yet.
-        addresses: Where this node listens, as it is registered with the controller.
-        nshards: How many shards the cluster has.
-        endpoints: Clients' addresses of nodes that may host the controller, or know which do.
-        rng: Chance for jitter.
-        routing: Key to shard; None: the store's own.
-        new_machine: Makes a group's state machine. By it the simulator watches them.
-        services: What the node lends to its groups; None: as they are by default.
+        host: Holds the replicas. The caller is responsible for stopping it.
+        transport: The node's client transport, for incoming and outgoing RPCs. It must not serve
+            any store or controller methods yet.
+        addresses: The addresses that this node registers with the controller.
+        nshards: The number of shards in the cluster.
+        endpoints: Client addresses of nodes that host the controller or can redirect to it.
+        rng: The RNG for jitter.
+        routing: Maps keys to shards. Defaults to slot routing.
+        new_machine: Creates a group's state machine. The simulator uses it to observe them.
+        services: The dependencies that the node provides to its groups. If None, the defaults are
+            used.
     """
 
     def __init__(
@@ -148,7 +152,7 @@ class GroupServices:
         self._controller_rsm: ReplicatedStateMachine | None = None
         self.groups: dict[GroupId, _Group] = {}
         self._closed = False
-        self._sign: asyncio.Task[None] | None = None  # writes it
+        self._sign: asyncio.Task[None] | None = None  # writes the format marker
         self._signed_level = LEVEL_WITHOUT_SIGN
         self._errands: ControlOperations | None = None
         self._cleaner: Clerk | None = None
@@ -180,10 +184,10 @@ class GroupServices:
         return list(dict.fromkeys(found))
 
     async def open(self) -> None:
-        """Start every replica that is on this node's disk, and follow configurations.
+        """Start every replica on this node's disk, and start following configuration changes.
 
         Raises:
-            DataUnusable: a replica's log or data cannot be used; the text says which.
+            DataUnusable: A replica's log or data is unusable. The message identifies which.
         """
         records = self.host.records()
         if CONTROLLER not in [record.gid for record in records]:
@@ -197,9 +201,9 @@ class GroupServices:
         self.cluster_level.start()
 
     async def start(self, gid: GroupId) -> None:
-        """Start one replica that is on disk."""
+        """Start a replica that exists on disk."""
         if gid in self.groups or (gid == CONTROLLER and self.controller is not None):
-            await self._stop(gid)  # what ran above an earlier replica, which is gone from the disk
+            await self._stop(gid)  # the services of an earlier replica that was deleted
         if gid == CONTROLLER:
             await self._start_controller()
             return
@@ -210,7 +214,7 @@ class GroupServices:
         rsm = GroupStateMachine(machine, services, tracer)
         replica = await host.start_replica(gid, rsm, tracer)
         if self._closed:
-            return  # the node stopped meanwhile: nobody would end what began now
+            return  # the node has stopped, so nothing would close services started now
         rsm.attach(replica)
         server = GroupServer(
             replica,
@@ -254,11 +258,11 @@ class GroupServices:
         *,
         wall_ms: Callable[[], int],
     ) -> HintedWriteQueue:
-        """Keep writes of clients while a majority is away, and hand over what is kept already.
+        """Start hinted handoff: accept writes without a quorum, and deliver the stored ones.
 
         Args:
-            disk: One on which every write is synced.
-            prefixes: Of the keys whose writes are kept.
+            disk: Storage that syncs every write.
+            prefixes: The key prefixes that accept hinted writes.
         """
         self.keeper = HintedWriteQueue(
             str(self.host.node),
@@ -289,7 +293,7 @@ class GroupServices:
         return self.keeper
 
     def _settle_by(self) -> ControlOperations:
-        """The client by which leaders settle what dead clients left; there from the first on."""
+        """Return the client that resolves abandoned transactions, creating it on first use."""
         if self._errands is None:
             self._errands = ControlOperations(
                 self.transport, self.client, rng=self._rng, routing=self._routing
@@ -297,14 +301,19 @@ class GroupServices:
         return self._errands
 
     def _clean_by(self) -> Clerk:
-        """The client by which a node reads records of files, and leaders end chunks of deleted
-        files; there from the first file on."""
+        """Return the client for file record lookups and file garbage collection, created on first
+        use.
+        """
         if self._cleaner is None:
             self._cleaner = Clerk(self.transport, self.client, rng=self._rng, routing=self._routing)
         return self._cleaner
 
     def _publish_feature_level(self, machine: StoreMachine) -> None:
-        """Once a group here takes commands that older programs do not know, let those say so."""
+        """Write the format marker once a local group accepts commands that older versions cannot
+        read.
+
+        An older version then reports why it cannot use the directory.
+        """
         if machine.level > self._signed_level and not self._closed:
             self._signed_level = machine.level
             flags = FLAG_LEVEL_5 if machine.level >= hinted_codec.FORMAT else 0
@@ -325,10 +334,10 @@ class GroupServices:
         self.controller.start()
 
     async def retire(self, gid: GroupId) -> None:
-        """Stop a replica that its group has removed for ever, and delete it, durably."""
+        """Stop and durably delete a replica that was permanently removed from its group."""
         replica = self.host.replicas.get(gid)
         await self._stop(gid)
-        if self.host.replicas.get(gid) is replica:  # else another took its place meanwhile
+        if self.host.replicas.get(gid) is replica:  # otherwise it was replaced in the meantime
             await self.host.drop_replica(gid)
 
     async def rebirth(self, gid: GroupId, uuid: GroupUuid) -> None:
@@ -342,7 +351,7 @@ class GroupServices:
         await self._stop(CONTROLLER)
 
     async def _stop(self, gid: GroupId) -> None:
-        """End what runs above a replica."""
+        """Stop the services that run on top of a replica."""
         if gid == CONTROLLER and self.controller is not None:
             controller, self.controller = self.controller, None
             self._controller_rsm = None
@@ -354,10 +363,10 @@ class GroupServices:
             await group.close()
 
     async def close(self) -> None:
-        """Stop what runs above the replicas; the replicas themselves stay the host's."""
+        """Stop all services. The replicas belong to the host and keep running."""
         self._closed = True
         if self._sign is not None:
-            # One write, and the host's disk is still open. One that stands still holds nothing up.
+            # This is one write, and the disk is still open. The timeout covers a hung disk.
             with suppress(TimeoutError):
                 async with asyncio.timeout(SIGN_SECONDS):
                     await self._sign
@@ -380,21 +389,22 @@ class GroupServices:
             await self.controller.close()
         await self.client.close()
 
-    # Facts
+    # Status queries
 
     @property
     def copied_bytes(self) -> int:
-        """How many bytes of shards were copied to groups led here, since the start."""
+        """Bytes of shard data transferred to the groups led here since startup."""
         return self.service.pace.taken
 
     def config_number(self, gid: GroupId) -> int:
-        """The number of the configuration that a group has applied here; 0 if none."""
+        """Return the number of the configuration that a group has applied here, or 0 if none."""
         group = self.groups.get(gid)
         return 0 if group is None else group.server.machine.number
 
     def page(self, number: ConfigNumber) -> Page:
-        """A configuration of the history, from what the node has heard and what its
-        groups have applied."""
+        """Look up a configuration in the feed's cache and among those applied by the local
+        groups.
+        """
         applied = [
             config
             for group in self.groups.values()
@@ -414,8 +424,9 @@ class GroupServices:
         await rsm.read()
 
     def stands_at(self, gid: GroupId) -> int:
-        """The number of the newest configuration in a group's state; also for the
-        controller (gid 0)."""
+        """Return the latest configuration number in a group's state, including the controller (gid
+        0).
+        """
         if gid == CONTROLLER and self._controller_rsm is not None:
             machine = self._controller_rsm.machine
             assert isinstance(machine, ControllerMachine), machine
@@ -459,7 +470,7 @@ class GroupServices:
         return None if group is None else await stand_still(group.server, seconds)
 
     def unsettled(self, gid: GroupId) -> tuple[MigratingShard, ...]:
-        """The shards that are on their way to a group or away from it."""
+        """Return a group's incoming and outgoing shards."""
         group = self.groups.get(gid)
         if group is None:
             return ()
@@ -469,7 +480,7 @@ class GroupServices:
         )
 
     def locks(self) -> dict[GroupId, list[LockInfo]]:
-        """The locks of each group that is led here."""
+        """Return the locks of each group that is led here."""
         led = {gid: group.server for gid, group in self.groups.items() if group.server.rsm.leads}
         return {
             gid: [*locks_held(server.machine, server.replica.store.reader)]
@@ -477,7 +488,7 @@ class GroupServices:
         }
 
     def shards(self, gid: GroupId) -> tuple[ShardStatus, ...]:
-        """The shards that a group holds here, awaits or gives away."""
+        """Return the status of a group's owned, incoming and outgoing shards."""
         group = self.groups.get(gid)
         if group is None:
             return ()

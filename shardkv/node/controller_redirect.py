@@ -1,8 +1,8 @@
-"""Answers the controller's calls on a node without a replica of it: names a node that may have one.
+"""Redirects controller RPCs on a node that has no controller replica.
 
-So a client finds the controller from any node's address, wherever its replicas have moved. The node
-that is named is the one that answered this node's own questions last, or else each node that it
-knows of, in turn.
+A client can thus find the controller from any node's address, wherever its replicas have moved. The
+redirect names the node that last responded to this node's own controller calls. If there is none,
+it cycles through the known nodes.
 """
 
 from typing import Final
@@ -24,7 +24,7 @@ METHODS: Final = (QUERY, CHANGE, WATCH, WATCH_CHANGES, ACCESS)
 
 
 class ControllerRedirect:
-    """Answers the controller's calls by naming somebody else."""
+    """Responds to every controller RPC with a redirect to another node."""
 
     def __init__(self, client: ControllerClient, own: Address) -> None:
         self._client = client
@@ -32,12 +32,12 @@ class ControllerRedirect:
         self._turn = 0
 
     def serve(self, transport: Transport) -> None:
-        """Answer on a transport, until something else serves these methods there."""
+        """Register the handlers on `transport`. A local controller server replaces them later."""
         for method in METHODS:
             transport.serve(method, self._answer)
 
     async def _answer(self, body: bytes) -> bytes:
-        """Nothing is done, whatever was asked; the answer names another node."""
+        """Return a redirect without executing the request."""
         hint = self._client.leader
         if hint is None or hint == self._own:
             others = [endpoint for endpoint in self._client.endpoints if endpoint != self._own]

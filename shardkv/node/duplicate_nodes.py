@@ -1,19 +1,19 @@
-"""Finds a second living process of this node's name, and lets only the earlier one go on.
+"""Detection of two running processes with the same node name. Only the older one continues.
 
-A node is who its directory says. If the directory is copied, and both are run, each votes as the
-node: a group may then have two leaders in a term, and lose what it had acknowledged. The lock keeps
-two processes from one directory, but not from a copy of it.
+A node's identity comes from its directory. If the directory is copied and both copies run, each
+votes as the same node. A group may then elect two leaders in one term and lose acknowledged writes.
+The directory lock keeps two processes out of one directory, but does not cover a copy.
 
-- *Before it takes part.* A node that listens elsewhere than in its last life has moved, or is a
-  copy. So it asks the addresses that it remembers (`DIR/endpoints`, its own among them) who is
-  there. If one answers by its name, it does not start.
-- *While it runs.* Both register with the controller, each in the place of the other. So each hears
-  that its name is at another address, and asks there. The one that was started later ends, and the
-  other one says so. This finds what the first question could not: the other was out of reach, or
-  its address was not remembered.
+- *At startup.* A node whose address has changed since its last run has either moved or been copied.
+  Before it participates, it queries the addresses in `DIR/endpoints`, including its own previous
+  one. If a process responds under its name, it does not start.
+- *At runtime.* Both processes register with the controller, each overwriting the other's address.
+  Each therefore sees its name at another address and queries that address. The process that started
+  later exits, and the other logs an error. This catches duplicates that the startup check missed
+  because they were unreachable or their address was not recorded.
 
-A process is known by its `boot`, which is drawn at each start. One that has ended answers nobody,
-so a node that was moved in order is alone.
+A process is identified by its `boot` number, which is generated at each start. A process that has
+exited does not respond, so a node that was moved properly finds no duplicate.
 """
 
 import asyncio
@@ -35,13 +35,13 @@ log = logging.getLogger("shardkv.namesakes")
 ASK_SECONDS: Final = 1.0
 LOOK_SECONDS: Final = 0.5
 REPEAT_SECONDS: Final = 30.0
-"""A second process that goes on all the same is told of again after so long."""
+"""Interval at which the error is logged again while a duplicate keeps running."""
 
 
 async def find_duplicate(
     transport: Transport, node: str, boot: int, addresses: Iterable[str]
 ) -> NodeStatus | None:
-    """Another living process of this node's name at one of these addresses; None: there is none."""
+    """Return the status of another process with this node's name at one of `addresses`, or None."""
     asked = [
         ask(transport, address, admin.STATUS, NodeStatus, seconds=ASK_SECONDS)
         for address in addresses
@@ -53,7 +53,7 @@ async def find_duplicate(
 
 
 def duplicate_message(other: NodeStatus) -> DataInUse:
-    """Why this process must not run beside the other one."""
+    """Return the error with which this process exits because `other` is running."""
     return DataInUse(
         f"node {other.node} is already running at {other.client} (process {other.pid}): this "
         "directory is a copy of that node's directory or uses the same name, so both "
@@ -63,12 +63,12 @@ def duplicate_message(other: NodeStatus) -> DataInUse:
 
 
 class DuplicateNodeDetector:
-    """`start` it; it looks until `close`.
+    """Watches for a duplicate of this node from `start` until `close`.
 
     Args:
-        client: Where this node takes clients' calls.
-        uptime: For how many milliseconds this process has run.
-        end: Ends this process, with the reason.
+        client: This node's client address.
+        uptime: Returns the uptime of this process in milliseconds.
+        end: Stops this process with the given error.
     """
 
     def __init__(
@@ -89,10 +89,10 @@ class DuplicateNodeDetector:
         self._boot = boot
         self._uptime = uptime
         self._end = end
-        self._elsewhere = ""  # where this node's name was registered last, if not here
+        self._elsewhere = ""  # the last foreign address registered under this node's name
         self._told_at = float("-inf")
         self.warnings: tuple[str, ...] = ()
-        """That another process of this name lives, for `/health`."""
+        """The warning for `/health` while a duplicate is running."""
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -105,7 +105,9 @@ class DuplicateNodeDetector:
             await cancel_and_wait(self._task)
 
     def _heard(self) -> None:
-        """Each registers again as soon as it hears of the other, so only the news shows both."""
+        """Check each directory update, because the two processes keep overwriting each other's
+        address.
+        """
         view = self._feed.view
         found = view.directory.nodes.get(NodeId(self._node)) if view is not None else None
         if found is not None and found.client not in ("", self._client):
@@ -119,7 +121,7 @@ class DuplicateNodeDetector:
 
     async def _look(self, elsewhere: str) -> None:
         other = await find_duplicate(self._transport, self._node, self._boot, [elsewhere])
-        if other is None:  # it has moved here, and nobody is there any more
+        if other is None:  # this node has moved here from that address
             self._elsewhere, self.warnings = "", ()
             return
         if (self._uptime(), self._boot) < (other.uptime_ms, other.boot):

@@ -1,10 +1,9 @@
-"""The embedded store: a whole node inside the calling process, on a directory or in memory.
+"""The embedded store: a complete node inside the calling process, on disk or in memory.
 
-It is one node with the controller and one group, each with one voter, behind the same servers and
-the same clerk as in a cluster. So what is promised of a cluster holds here too: every write is
-synced and done once, every read sees what was acknowledged. The store is created in steps, and each
-step is done only if it was not done before. So a creation that was cut short is finished when the
-store is opened next.
+The node runs the controller and one store group, each with a single voter, behind the same servers
+and clerk as a cluster. It therefore gives the same guarantees: every write is synced and applied
+exactly once, and every read sees all acknowledged writes. Creation consists of idempotent steps, so
+an interrupted creation is completed when the store is next opened.
 """
 
 import asyncio
@@ -52,7 +51,7 @@ from shardkv.util.closing import run_shielded
 log = logging.getLogger("shardkv.embedded")
 
 NODE: Final = NodeId("embedded")
-"""The node's name. The directory of a cluster's node has another name in it, and is refused."""
+"""The node name of an embedded store. A directory with any other node name is rejected."""
 MEMORY: Final = ":memory:"
 """The path that selects an in-memory store, as in SQLite."""
 MEMORY_COMPACTION: Final = CompactionConfig(log_bytes_max=1024 * 1024, keep_entries=0)
@@ -60,8 +59,10 @@ MEMORY_COMPACTION: Final = CompactionConfig(log_bytes_max=1024 * 1024, keep_entr
 GROUP: Final = GroupId(1)
 BIRTH_SECONDS: Final = 30.0
 END_SECONDS: Final = 1.0
-"""How long opening may take to end keys whose time was over while the store was closed. The others
-end soon after."""
+"""How long opening may spend deleting keys that expired while the store was closed.
+
+Any remaining keys are deleted soon afterward.
+"""
 LEVEL_POLL_SECONDS: Final = 0.002
 PUT_BACK: Final = (
     "The store is unusable: restore its whole directory from a copy, or open a new store."
@@ -75,22 +76,23 @@ async def open_store(
     shards: int | None = None,
     timeout: float = TIMEOUT_SECONDS,
 ) -> AsyncIterator[Clerk]:
-    """Open the store in a directory, which is made if it is missing or empty.
+    """Open the store in a directory, creating it if the directory is missing or empty.
+
+    While the disk has no more free space than is needed to reopen the store, writes raise
+    `DiskFull`; reads and deletes still work. A disk failure closes the store and is logged.
+    Operations in flight then have an unknown outcome, and later ones raise `Closed`.
 
     Args:
-        path: The store's directory, or None for a new store in memory.
-        shards: How many shards a new store has (64 if not given). For an existing store it must be
-            the number that it was made with.
-        timeout: Seconds that an operation may take if its caller names none.
+        path: The store's directory, or None for a new in-memory store.
+        shards: The number of shards of a new store (default 64). For an existing store, it must
+            match the number that the store was created with.
+        timeout: The default timeout of an operation, in seconds.
 
     Raises:
-        StoreInUse: it is open already, in this process or another one.
-        DataUnusable: something else is there, or the data is damaged; nothing was changed.
-        InvalidArgument: the number of shards is out of range, or not the store's.
-
-    While the disk has no more room than opening the store again takes, writes raise `DiskFull`;
-    reads and deletes go on. A disk that fails closes the store: the outcome of what was under way
-    is unknown then, and everything that is asked later raises `Closed`. The log says why.
+        StoreInUse: The store is already open, in this process or another one.
+        DataUnusable: The directory contains something else, or the data is damaged. Nothing was
+            changed.
+        InvalidArgument: The number of shards is out of range or does not match the store.
     """
     if shards is not None and not (type(shards) is int and 1 <= shards <= SHARDS_MAX):
         raise InvalidArgument(f"shards must be between 1 and {SHARDS_MAX}, not {shards!r:.40}")
@@ -111,7 +113,7 @@ def directory_of(path: str | PathLike[str]) -> Path | None:
     therefore takes precedence, so that its owner never gets an empty store in its place.
     """
     if os.fspath(path) != MEMORY:
-        return Path(path).absolute()  # the process may change its directory while the store is open
+        return Path(path).absolute()  # the working directory may change while the store is open
     if not os.path.isdir(MEMORY):  # noqa: PTH112 - Path.is_dir raises in an unreadable directory
         return None
     if os.access(MEMORY, os.R_OK) and not any(Path(MEMORY).iterdir()):
@@ -146,8 +148,9 @@ async def _in_memory(shards: int | None, timeout: float) -> AsyncIterator[Clerk]
 
 
 def _advice(error: BaseException) -> str:
-    """What an error of the storage says. For a node of a cluster it ends with how the others
-    replace it; here there are no others."""
+    """Return a storage error's message, with the advice for cluster nodes adapted to an embedded
+    store.
+    """
     text = str(error).replace(START_AGAIN, PUT_BACK)
     return text.replace(node_directory.NEW_NODE, "open a new store")
 
@@ -168,14 +171,16 @@ async def _locked(directory: Path, shards: int | None, timeout: float) -> AsyncI
 
 
 def _create(directory: Path, shards: int | None) -> None:
-    """To be called in a thread of its own: it runs a loop, and waits for the disk."""
+    """Create the store's directory. Call this in a thread: it runs its own event loop and
+    blocks.
+    """
     settings = {"node": str(NODE), "shards": shards if shards is not None else SHARDS_DEFAULT}
     try:
         node_directory.create(directory, cluster=secrets.token_bytes(16), settings=settings)
     except raft.errors.DataUnusable:
         if not node_directory.exists(directory):
             raise
-        # Somebody else was quicker, and may have it open: the lock will tell.
+        # Another process created it first. The lock detects whether it is still open.
     except OSError as error:
         raise DataUnusable(f"{directory}: cannot create a store: {error}") from error
 
@@ -191,7 +196,7 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
     settings = sources.load(file=directory / node_directory.SETTINGS_FILE)
     _check_shards(directory, shards, shard_count.remembered(directory))
     end = _StorageFailureHandler()
-    closing = AsyncExitStack()  # in the opposite order
+    closing = AsyncExitStack()  # closes in reverse order
     try:
         with _damage_told():
             databases = await node_directory.open_databases(
@@ -209,7 +214,7 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
             clerk = await _start(storage, timeout, end, closing)
         yield clerk
     finally:
-        await run_shielded(closing.aclose())  # half closed, it could not be opened again
+        await run_shielded(closing.aclose())  # a half-closed store could not be reopened
 
 
 class _Storage(NamedTuple):
@@ -253,9 +258,11 @@ async def _start(
 
 
 class _StorageFailureHandler:
-    """What happens when the storage fails. Nothing is written after a failed write, and nobody is
-    told that it was: who waits hears that the outcome is unknown, and all who come later that the
-    store is closed."""
+    """Closes the store when its storage fails.
+
+    Nothing is written or acknowledged after a failed write. Pending operations report an unknown
+    outcome, and later ones report that the store is closed.
+    """
 
     def __init__(self) -> None:
         self.host: Host | None = None
@@ -264,7 +271,7 @@ class _StorageFailureHandler:
         self._closing: list[asyncio.Task[None]] = []
 
     def begin(self, failure: BaseException) -> None:
-        """By whatever thread has met the failure."""
+        """Start closing the store. This may be called from any thread."""
         self._loop.call_soon_threadsafe(self._stop, failure)
 
     def _stop(self, failure: BaseException) -> None:
@@ -275,13 +282,13 @@ class _StorageFailureHandler:
             self._closing.append(self._loop.create_task(self.clerk.close()))
 
     async def over(self) -> None:
-        """Return when all that has begun is done."""
+        """Wait until the shutdown started by `begin` has finished."""
         await asyncio.gather(*self._closing)
 
 
 @contextmanager
 def _damage_told() -> Iterator[None]:
-    """Whoever opens a store hears alike of all damage, however late it is found."""
+    """Report all damage found while opening as `DataUnusable`, however late it is detected."""
     try:
         yield
     except StorageFailed as error:
@@ -291,11 +298,11 @@ def _damage_told() -> Iterator[None]:
 async def _count_shards(
     directory: Path, settings: Settings, databases: node_directory.NodeDatabases, wished: int | None
 ) -> int:
-    """How many shards the store was made with. Raises InvalidArgument."""
+    """Return the store's number of shards. Raise `InvalidArgument` if it differs from `wished`."""
     log_store, data_disk = databases.log_store, databases.data_disk
     counted = await shard_count.count(directory, settings, log_store, data_disk)
     _check_shards(directory, wished, counted.nshards)
-    if not counted.certain:  # there is nobody else who could know better
+    if not counted.certain:  # there is no other node to confirm it
         shard_count.remember(directory, counted.nshards)
     return counted.nshards
 
@@ -319,7 +326,7 @@ def _host(storage: _Storage, transport: InprocTransport, rng: Random) -> Host:
 
 
 async def _found_groups(host: Host) -> None:
-    """Those that are not there yet."""
+    """Bootstrap the controller and the store group unless they already exist."""
     known = [record.gid for record in host.records()]
     for gid in (CONTROLLER, GROUP):
         if gid not in known:
@@ -353,8 +360,8 @@ def _check_shards(directory: Path, wished: int | None, nshards: int | None) -> N
 async def _raise_level(server: GroupServer) -> None:
     """Bring the group to the newest feature level before the store is used.
 
-    The store also opens if that fails. The node keeps trying, and a call that needs the level
-    reports what holds it back.
+    The store opens even if that fails. The node keeps trying, and a call that needs the level
+    reports what blocks it.
     """
     assert server.levels is not None
     loop = asyncio.get_running_loop()
@@ -365,13 +372,13 @@ async def _raise_level(server: GroupServer) -> None:
 
 
 async def _join(assembly: GroupServices, host: Host, address: Address) -> None:
-    """Let the one group own every shard, if it does not yet."""
+    """Assign every shard to the store group unless that was already done."""
     uuid = next(record.uuid for record in host.records() if record.gid == GROUP)
     group = JoiningGroup(GROUP, uuid, (GroupMember(NODE, address),))
     try:
         view = await assembly.client.newest(timeout=BIRTH_SECONDS)
         if GROUP not in view.config.groups:
-            await assembly.client.let_grow(True, timeout=BIRTH_SECONDS)  # should others ever join
+            await assembly.client.let_grow(True, timeout=BIRTH_SECONDS)  # in case other nodes join
             await assembly.client.join([group], expect=view.config.number, timeout=BIRTH_SECONDS)
     except ShardCtrlerError as error:
         raise Unavailable(f"the store failed to start: {error}") from error

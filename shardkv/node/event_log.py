@@ -1,16 +1,17 @@
-"""Notes what happens in the cluster, on each node, whether anybody looks or not.
+"""Records cluster events on every node, whether or not an operator is watching.
 
-An idle node must not ask around for that. So it listens to what it hears anyway:
+An idle node must not poll its peers for this, so it uses information that it receives anyway:
 
-- Its own replicas know who leads their groups, who votes there, and whether they stopped.
-- The controller's leader asks every node for a beat each second (`healing/healer.py`). So it knows
-  who is silent and whose disk is full or slow. What changes, it tells the other nodes, in one call
-  each. A new leader tells how all are: perhaps nobody was there to note a change.
-- Without a controller nobody does that. Then a node asks the others itself, some seconds after its
-  group lost its leader, and seldom.
+- The local replicas know their groups' leaders and voters, and whether they have stopped.
+- The controller's leader requests a heartbeat from every node each second (`healing/healer.py`), so
+  it knows which nodes are unresponsive and which disks are full or slow. It sends changes to each
+  other node in one RPC. A new leader sends the state of all nodes, because a change may have gone
+  unreported.
+- Without a controller leader, no such reports arrive. A node then polls the others itself,
+  infrequently, starting a few seconds after one of its groups has lost its leader.
 
-It also notices when the node may have become ready: gRPC's health check and `/readyz` must say the
-same, and only the first has to be told.
+The recorder also detects possible changes in the node's readiness. The gRPC health check must agree
+with `/readyz`, and unlike `/readyz`, it has to be updated explicitly.
 """
 
 import asyncio
@@ -46,14 +47,14 @@ log = logging.getLogger("shardkv.noticing")
 
 LOOK_SECONDS: Final = 1.0
 SILENT_SECONDS: Final = 3.0
-"""A node that is silent for less is not said to be: it may just have been started again."""
+"""How long a node must be unresponsive before it is reported. It may only be restarting."""
 ASK_AGAIN_SECONDS: Final = 10.0
-"""How often the nodes are asked while a group has no leader."""
+"""Interval at which the nodes are polled while a group has no leader."""
 TELL_SECONDS: Final = 1.0
 
 
 class NodeCondition(NamedTuple):
-    """How a node is, as far as events tell."""
+    """The aspects of a node's health that produce events."""
 
     silent: bool
     full: bool
@@ -61,25 +62,25 @@ class NodeCondition(NamedTuple):
 
 
 class RecorderContext(NamedTuple):
-    """What noticing needs of its node."""
+    """What the event recorder needs from its node."""
 
     node: str
     host: Host
     view: Callable[[], View | None]
     nodes: Callable[[], Sequence[NodeView]]
-    """How all nodes are, on the node that leads the controller's group; else ()."""
+    """Returns the health of all nodes if this node leads the controller, otherwise ()."""
     transport: Transport
     when: Callable[[float], str]
-    """The time so many seconds ago, as people read it."""
+    """Formats the time that was the given number of seconds ago."""
     homes: Callable[[], Iterable[NodeLocation]] = tuple
 
 
 class EventRecorder:
-    """Keeps a node's event log. `start` it.
+    """Maintains a node's event log from `start` until `close`.
 
     Args:
-        judge: Called when the node may have become ready, or ceased to be.
-        keep: Given the whole log when it has changed; False: it will be asked again.
+        judge: Called when the node's readiness may have changed.
+        keep: Persists the whole log after a change. If it returns False, it is called again later.
     """
 
     def __init__(
@@ -92,9 +93,9 @@ class EventRecorder:
     ) -> None:
         self.events = events
         self.well: set[int] = set()
-        """Groups whose replica here was up to date once since the node started."""
+        """The groups whose local replica has been up to date at least once since startup."""
         self.survey: Survey | None = None
-        """How all nodes are, while a group has no leader."""
+        """The result of the last poll of all nodes, while a group has no leader."""
         self._around = around
         self._judge, self._keep = judge, keep
         self._loop = asyncio.get_running_loop()
@@ -107,7 +108,9 @@ class EventRecorder:
         self._task: asyncio.Task[None] | None = None
 
     def serve(self) -> None:
-        """Answer the controller's leader, and operators."""
+        """Register the RPCs that receive events from the controller's leader and list them for
+        operators.
+        """
 
         async def news(told: RecentEvents) -> Done:
             self._note(told.notices)
@@ -136,10 +139,10 @@ class EventRecorder:
                 self._kept = self.events.last
             await asyncio.sleep(LOOK_SECONDS)
 
-    # What the node's own replicas know
+    # Events from the local replicas
 
     def _check_local_state(self) -> bool:
-        """Note what has changed; returns whether the node may be ready now, or no longer."""
+        """Record local changes, and return whether the node's readiness may have changed."""
         around = self._around
         view = around.view()
         number = 0 if view is None else int(view.config.number)
@@ -166,13 +169,13 @@ class EventRecorder:
         changed, self._condition = self._condition != tuple(condition), tuple(condition)
         return changed
 
-    # What the controller's leader hears
+    # Events from the controller's leader
 
     async def _poll_cluster(self) -> None:
-        """Tell the others what has changed with any node, if this node is the one that looks."""
+        """Send changes in node health to the other nodes if this node leads the controller."""
         nodes = self._around.nodes()
         if not nodes:
-            self._ways.clear()  # the next leadership tells how all are
+            self._ways.clear()  # report all nodes again after regaining leadership
             return
         notices: list[NodeEvent] = []
         for node in nodes:
@@ -197,7 +200,7 @@ class EventRecorder:
     async def _tell(self, to: Address, body: bytes) -> None:
         try:
             await self._around.transport.call(to, NEWS, body, timeout=TELL_SECONDS)
-        except RpcError as error:  # it is away, or older
+        except RpcError as error:  # the node is down or runs an older version
             log.debug("failed to send events to %s: %s", to, error)
 
     def _note(self, notices: Iterable[NodeEvent]) -> None:
@@ -206,7 +209,7 @@ class EventRecorder:
                 [_event(notice, self.events.last)], self._around.when(notice.ago_ms / 1000)
             )
 
-    # Without a controller
+    # Events without a controller
 
     async def _poll_node_health(self, since: float) -> None:
         now = self._loop.time()
@@ -218,7 +221,7 @@ class EventRecorder:
         homes = tuple(self._around.homes())
         found = await survey(self._around.transport, filter(None, known), homes)
         if self._leaderless_since is None:
-            return  # somebody leads again
+            return  # all groups have a leader again
         self.survey = found
         for name, status in found.seen.items():
             what = "silent" if status is None else "back"
@@ -226,10 +229,11 @@ class EventRecorder:
 
 
 def missing_replicas(node: str, host: Host, view: View) -> list[int]:
-    """Groups that have a member on a node by the controller's directory, and have no replica there.
+    """Return the groups that have a member on `node` according to the directory, but no replica
+    there.
 
-    Either the node has lost its data, or the replica is about to be created, or the controller has
-    yet to hear that it was removed.
+    Either the node has lost its data, or the replica is about to be created, or its removal has not
+    reached the controller yet.
     """
     return [
         gid
@@ -256,14 +260,17 @@ def _local(replica: Replica, before: LocalGroupView | None) -> LocalGroupView:
 
 
 def _changes(node: NodeView, before: NodeCondition | None, now: NodeCondition) -> list[NodeEvent]:
-    """What is to be told of a node. Of one that was not looked at before everything: whoever
-    looked until then may not have told all."""
+    """Return the events for a change in a node's health.
+
+    A node that was not observed before is reported in full, because the previous leader may not
+    have reported everything.
+    """
     found = []
     if before is None or before.silent != now.silent:
         ago = int(node.silent_seconds * 1000)
         found.append(NodeEvent(node.node, "silent" if now.silent else "back", ago))
     if now.silent:
-        return found  # its disk is as it was, as far as is known
+        return found  # assume that its disk is unchanged
     if before is None or before.full != now.full:
         found.append(NodeEvent(node.node, "full" if now.full else "roomy", 0))
     if before is None or before.slow != now.slow:
@@ -272,8 +279,10 @@ def _changes(node: NodeView, before: NodeCondition | None, now: NodeCondition) -
 
 
 def _event(notice: NodeEvent, number: int) -> Event:
-    """Args:
-    number: Of the last event: the same may happen to a node again.
+    """Convert a node notification to an event.
+
+    Args:
+        number: The number of the last event, which distinguishes repeated occurrences.
     """
     match notice.what:
         case "silent":
@@ -285,7 +294,9 @@ def _event(notice: NodeEvent, number: int) -> Event:
 
 
 def _text(document: Mapping[str, Any]) -> str:
-    """An event as JSON. A list of shards that is too long for a message is left out."""
+    """Encode an event as JSON, omitting its list of shards if it would be too long for a
+    message.
+    """
     text = json.dumps(document, ensure_ascii=False)
     if len(text) <= admin.TEXT_CHARACTERS_MAX:
         return text

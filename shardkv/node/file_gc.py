@@ -1,23 +1,25 @@
-"""The leader of a group ends what nobody can read any more of files of any size.
+"""Garbage collection of the chunks of deleted, replaced and abandoned files.
 
-`shardkv/client/recipes/files.py` has the order of all steps, and why each may be the last one. Here
-are c1 to c5, for the records that lie in this group's shards. While there are none this is a look
-at its own rows now and then, and nobody is asked.
+`shardkv/client/recipes/files.py` defines the steps of writers (w1 to w4) and collectors (c1 to c5),
+and explains why a crash after any step is safe. A group's leader runs c1 to c5 for the file records
+in its shards. If there are none, it only scans its own rows periodically and sends no RPCs.
 
-**A leader keeps nothing in mind**, since it may fall before a file is old enough. How far a file
-has come, and since when, is the *life* of its record, so it is told by the shard's clock
-(`shardkv/server/key_expiry.py`). Its ttl says which it is (`NOTICED_MS`, `ENDING_MS`), and what has
-passed of it how long ago. Both are ten years: the record is to lead cleaners to the chunks, and not
-to end. To give a key a life changes neither its value nor its version: a writer at w4 notices
-nothing. A chunk that has a short ttl keeps it at c4. So leaders that fall in the middle of a long
-file get on with it together.
+**Progress survives leader changes.** A leader may fail before a file is old enough to collect, so
+the collection state is stored as the TTL of the file's record and timed by the shard's clock
+(`shardkv/server/key_expiry.py`). The length of the TTL encodes the stage (`NOTICED_MS` or
+`ENDING_MS`), and its elapsed part gives the time spent in that stage. Both TTLs are about 10 years,
+because the record must remain to lead collectors to the chunks. Setting a TTL changes neither the
+value nor the version, so it does not affect a writer at w4. At c4, a chunk that already has a short
+TTL keeps it, so successive leaders make cumulative progress on a large file.
 
-A leader may also fall before it has looked at all records. So each one begins elsewhere.
+A leader may also fail before it has scanned all records, so each leader starts at a different
+position.
 
-**No file holds up the others.** A writer says how many chunks its file has, and may say anything.
-So c4 goes on at the next look after `CHUNKS_A_LOOK`. Only for that a leader notes where it was; the
-next one begins again. To go on needs no new c3 while the record is as c2 left it: no head can come
-to name it. A chunk that was counted as gone stays so, since chunks are written only at w1.
+**One file cannot starve the others.** The chunk count in a record comes from the writer and may be
+arbitrarily large. Step c4 therefore pauses after `CHUNKS_A_LOOK` chunks and resumes in the next
+scan. That position is the only state in the leader's memory; a new leader starts the file again.
+Resuming needs no new c3 while the record is unchanged since c2, because no head can refer to it any
+more. A chunk that was counted as deleted stays deleted, because chunks are written only at w1.
 """
 
 import asyncio
@@ -40,51 +42,55 @@ log = logging.getLogger("shardkv.files")
 
 LOOK_SECONDS: Final = 20.0
 PATIENCE_SECONDS: Final = 60.0
-"""How long a record that no head names is left alone while nobody touches it."""
+"""How long an unreferenced record must remain unchanged before its file is collected."""
 KEPT_SECONDS: Final = 900.0
-"""How long old readers can go on without a word."""
+"""How long the chunks stay available to existing readers without being renewed."""
 SLACK: Final = 1.1
-"""Chunks end a little late, and after an election some seconds."""
+"""Factor that allows for chunks expiring slightly late, or several seconds late after an
+election.
+"""
 PAUSE_SECONDS: Final = 0.01
-"""After each record: to look at all takes what it takes."""
+"""Pause after each record. A complete scan has no deadline."""
 SLOW_SEARCH_SECONDS: Final = 0.01
-"""If searching a shard takes longer than this, the cleaner pauses for as long again."""
+"""If scanning a shard takes longer than this, the collector pauses for the same time."""
 RECORDS_AT_ONCE: Final = 100
 CHUNKS_AT_ONCE: Final = 8
-"""Their rows are read for this: some milliseconds."""
+"""Chunks processed concurrently. Reading their rows takes a few milliseconds."""
 CHUNKS_A_LOOK: Final = 8192
-"""Of one file: 4 GiB."""
+"""Maximum number of chunks of one file processed per scan, which corresponds to 4 GiB."""
 NOTICED_MS: Final = int(TTL_SECONDS_MAX * 1000)
-"""The ttl of a record that no head names."""
+"""The TTL that marks a record as not referenced by any file head."""
 ENDING_MS: Final = NOTICED_MS - 24 * 3600 * 1000
-"""The ttl of a record whose chunks all had one when it was given."""
+"""The TTL that marks a record whose chunks have all been given a TTL."""
 _GOLDEN: Final = 0x9E3779B97F4A7C15
-"""Its multiples, as fractions of 2^64, lie as far from each other as can be."""
+"""The golden ratio constant, whose multiples modulo 2^64 are spread as evenly as possible."""
 
 
 class ScanPosition(NamedTuple):
-    """Where a look at all records begins: no two leaders of a few have one close to another's."""
+    """The start position of a scan. The leaders of nearby terms get positions that are far
+    apart.
+    """
 
     shard: ShardId
     key: bytes
 
     @classmethod
     def of(cls, term: int, nshards: int) -> "ScanPosition":
-        """That of the leader of a term."""
+        """Return the start position for the leader of `term`."""
         turn = term * _GOLDEN % 2**64
         shard, rest = divmod(turn * nshards, 2**64)
-        return cls(ShardId(shard), RECORDS + b"%016x" % rest)  # the ids of files are random digits
+        return cls(ShardId(shard), RECORDS + b"%016x" % rest)  # file IDs are random hex digits
 
 
 class _DeleteProgress(NamedTuple):
-    """How far c4 has come with a file."""
+    """The progress of step c4 for one file."""
 
     touched: Version
-    """Of the record, since c2."""
+    """The record's version after step c2."""
     looked: int = 0
-    """At so many chunks, ..."""
+    """The number of chunks processed so far."""
     gone: int = 0
-    """... of which these were not there."""
+    """How many of those chunks no longer existed."""
 
 
 async def _yield_to_clients(begun: float) -> None:
@@ -101,24 +107,24 @@ async def _yield_to_clients(begun: float) -> None:
 
 
 class FileGarbageCollector:
-    """Done for one group by the replica that leads it.
+    """Collects a group's unreferenced files while this replica is the leader.
 
     Args:
-        clerk: The node's client for this.
+        clerk: Returns the client that the collector uses.
     """
 
     def __init__(self, server: GroupServer, clerk: Callable[[], Clerk]) -> None:
         self._server = server
         self._clerk = clerk
         self.ended = 0
-        """Files whose last chunk is gone, since the node started."""
+        """The number of files completely deleted since the node started."""
         self._unfinished: dict[str, _DeleteProgress] = {}
         self._task = LeaderTask(
             server.rsm, self._go_round, "garbage collection of deleted files failed"
         )
 
     async def close(self) -> None:
-        """End it; the replica may go on."""
+        """Stop the collector. The replica may keep running."""
         await self._task.close()
 
     async def _go_round(self) -> None:
@@ -127,18 +133,19 @@ class FileGarbageCollector:
             await self.clean()
 
     async def clean(self) -> None:
-        """Look at each record once."""
+        """Process every file record once."""
         loop = asyncio.get_running_loop()
         nshards = self._server.machine.nshards
         begin = ScanPosition.of(self._server.replica.core.term, nshards)
         unfinished, self._unfinished = self._unfinished, {}
-        for turn in range(nshards + 1):  # the first shard comes in two halves
+        for turn in range(nshards + 1):  # the starting shard is scanned in two halves
             shard = ShardId((begin.shard + turn) % nshards)
             lo = begin.key if turn == 0 else None
             hi = begin.key if turn == nshards else None
             begun = loop.time()
             for key, version, value in self._records(shard, lo, hi):
-                # Anybody can write such a key: one that is no record holds up no other.
+                # A client can write anything under this prefix. An invalid record must not block
+                # the others.
                 file = key[len(RECORDS) :].decode(errors="replace")
                 try:
                     record, ending = decode_record(value), unfinished.get(file)
@@ -146,7 +153,7 @@ class FileGarbageCollector:
                         await self._end(file, record.chunks, ending)
                     else:
                         await self._judge(shard, file, version, record)
-                except ShardKVError as error:  # next time
+                except ShardKVError as error:  # retry in the next scan
                     log.debug("garbage collection of file %s postponed: %s", file, error)
                 await asyncio.sleep(PAUSE_SECONDS)
                 begun = loop.time()
@@ -156,8 +163,11 @@ class FileGarbageCollector:
     def _records(
         self, shard: ShardId, after: bytes | None, end: bytes | None
     ) -> Iterator[tuple[bytes, Version, bytes]]:
-        """The records of a shard while it is served here, in the order of their keys: those behind
-        one key, up to another. Each time that some were taken the rows are read anew."""
+        """Yield a shard's records in key order, from after `after` up to `end`, while it is served
+        here.
+
+        Each batch of records is read from the current state.
+        """
         while True:
             some = self._some_records(shard, after)
             for after, version, value in some:
@@ -187,7 +197,7 @@ class FileGarbageCollector:
         if passed and passed.ttl == ENDING_MS and passed.ms < KEPT_SECONDS * SLACK * 1000:
             return
         if await clerk.files.names(record.key, file, None):  # c1
-            if passed:  # it was noticed before w4
+            if passed:  # it was marked as unreferenced before w4
                 await clerk.give_life({key: version}, 0)
             return
         if not passed:
@@ -206,9 +216,9 @@ class FileGarbageCollector:
         await self._end(file, record.chunks, _DeleteProgress(touched))
 
     async def _end(self, file: str, chunks: int, ending: _DeleteProgress) -> None:
-        """c4 for the next chunks, and behind the last one c5."""
+        """Run step c4 for the next chunks, and step c5 after the last one."""
         clerk, key = self._clerk(), record_key(file)
-        self._unfinished[file] = ending  # an error loses only this look's work
+        self._unfinished[file] = ending  # an error loses only this scan's progress
         numbers = range(ending.looked, chunks)[:CHUNKS_A_LOOK]
         gone = ending.gone + await self._shorten(file, numbers)
         if numbers.stop < chunks:
@@ -223,7 +233,9 @@ class FileGarbageCollector:
             await clerk.give_life({key: ending.touched}, ENDING_MS)
 
     async def _shorten(self, file: str, numbers: range) -> int:
-        """Give a ttl to those chunks that would be there for longer. Returns how many are gone."""
+        """Set a TTL on the chunks that would otherwise last longer. Return how many no longer
+        exist.
+        """
         clerk, gone, ms = self._clerk(), 0, int(KEPT_SECONDS * 1000)
         for at in range(0, len(numbers), CHUNKS_AT_ONCE):
             keys = [chunk_key(file, number) for number in numbers[at : at + CHUNKS_AT_ONCE]]

@@ -1,4 +1,4 @@
-"""Files over the typed service: `PutFile` and `GetFile` of `kv.proto`, streamed both ways."""
+"""Streaming file upload and download over typed gRPC: `PutFile` and `GetFile` in `kv.proto`."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
@@ -16,7 +16,7 @@ PIECE_BYTES: Final = 512 * KIB
 
 
 class TypedFiles:
-    """Carries the calls of all callers out; what fails is a `ShardKVError`, or `Refused`."""
+    """Runs the file transfers of all callers. Failures raise `ShardKVError` or `Refused`."""
 
     def __init__(self) -> None:
         self._uploads = UploadSlots()
@@ -28,10 +28,11 @@ class TypedFiles:
         requests: AsyncIterator[kv.PutFileRequest],
         still: Callable[[], Awaitable[None]],
     ) -> kv.PutFileReply:
-        """Write a file. A stream that ends without its last message has broken: nothing is seen.
+        """Write a file. If the stream ends before its last message, the file does not become
+        visible.
 
         Args:
-            still: Raises if the caller may no longer do this.
+            still: Raises if the caller has lost the permission to write the file.
         """
         first = await anext(requests, None)
         if first is None:
@@ -57,7 +58,7 @@ class TypedFiles:
             )
 
     async def get(self, store: Store, request: kv.GetFileRequest) -> AsyncIterator[kv.GetFileReply]:
-        """Tell of a file, then give its bytes."""
+        """Yield a file's metadata and then its contents."""
         if self._downloads >= DOWNLOADS_MAX:
             raise Refused(
                 "RESOURCE_EXHAUSTED",

@@ -1,7 +1,7 @@
-"""The typed service of `kv.proto` on a node: plain calls, for any language.
+"""The typed gRPC service of `kv.proto`, for clients in any language.
 
-The node acts as a clerk for the caller. If a caller repeats a write after DEADLINE_EXCEEDED or
-UNAVAILABLE (which gRPC itself answers when a connection breaks), the write may be done twice,
+The node acts as a clerk on the caller's behalf. If a caller retries a write after DEADLINE_EXCEEDED
+or UNAVAILABLE (which gRPC itself returns when a connection breaks), the write may be applied twice,
 unless both calls have the same `request_id` (`statemachine/idempotency.py`).
 """
 
@@ -58,12 +58,12 @@ from shardkv.types import KEEP, Append, BatchOperation, Delete, Keep, Put
 from shardkv.types import Version as RowVersion
 
 WATCHES_MAX: Final = 64
-"""Watches that a node keeps for clients of this service."""
+"""Maximum number of concurrent watches per node for this service."""
 SNAPSHOT_BYTES_MAX: Final = 3 * MIB
-"""Clients of gRPC take messages up to 4 MiB, unless they are told otherwise."""
+"""Limit on the values in one response. By default, gRPC clients accept messages up to 4 MiB."""
 CHANGES_AT_ONCE: Final = 100
 RENEWED_MAX: Final = 1024
-"""Keys of one call."""
+"""Maximum number of keys in one `Renew` call."""
 
 
 P = ParamSpec("P")
@@ -73,7 +73,7 @@ T = TypeVar("T")
 def _translated(
     call: Callable[Concatenate["TypedService", P], Awaitable[T]],
 ) -> Callable[Concatenate["TypedService", P], Coroutine[Any, Any, T]]:
-    """Have a call end with the transport's errors in the place of the store's."""
+    """Wrap an RPC handler so that it raises transport errors instead of store errors."""
 
     @wraps(call)
     async def translating(service: "TypedService", /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -96,13 +96,13 @@ METHODS: Final[Mapping[str, AccessRule]] = {
         AccessRule.KEYS,
     ),
 }
-"""What each call needs."""
+"""The access rule of each method."""
 _OPEN: Final = AccessRule.OPEN  # Looking up an enum member is slow, and every call needs it.
 _LASTING: Final = frozenset({"Snapshot", "List", "Watch", "PutFile", "GetFile"})
 
 
 class CallLimits:
-    """What bounds all callers of a node together."""
+    """The concurrency limits shared by all callers of a node."""
 
     def __init__(self) -> None:
         self.watches = 0
@@ -110,11 +110,11 @@ class CallLimits:
 
 
 class TypedAuthenticator:
-    """Says who makes a typed call, and what serves it; a `labrpc.grpc.kv.KvAuthorizer`.
+    """Authenticates a typed call and creates its handler; implements `labrpc.grpc.kv.KvAuthorizer`.
 
     Args:
-        clerk: Gives the node's clerk; None while the node is starting.
-        status: The node's status, with its replicas.
+        clerk: Returns the node's clerk, or None while the node is starting.
+        status: Returns the node's status, including its replicas.
     """
 
     def __init__(
@@ -129,7 +129,7 @@ class TypedAuthenticator:
     async def admitted(self, method: str, asking: CallerInfo) -> "TypedService":
         rule = METHODS.get(method)
         who, deed = partial(self._who, asking), partial(_audit_event, asking, method)
-        # Everybody is told which cluster this is; who is a user hears more of it.
+        # Any caller may read the cluster ID. Authenticated users get the full status.
         by = Principal(self._logins.keeper, AccessRule.USER if rule is _OPEN else rule, who, deed)
         by.lasts = method in _LASTING
         try:
@@ -156,12 +156,12 @@ def _audit_event(asking: CallerInfo, method: str, name: str, action: str) -> Aud
 
 
 class TypedService:
-    """Carries out what one caller asks for; a `labrpc.grpc.kv.KvHandler`.
+    """Executes one caller's request; implements `labrpc.grpc.kv.KvHandler`.
 
     Args:
-        store: Gives what serves the caller; None while the node is starting.
-        status: The node's status, with its replicas.
-        by: Who calls; None: somebody whom nobody needs to judge.
+        store: Returns the client for this caller, or None while the node is starting.
+        status: Returns the node's status, including its replicas.
+        by: The caller, or None if no authorization is needed.
     """
 
     def __init__(
@@ -177,7 +177,7 @@ class TypedService:
         self._by = by
 
     def fail(self, error: ShardKVError) -> NoReturn:
-        """End a call for this reason."""
+        """Audit `error` and fail the call with the corresponding transport error."""
         if self._by is not None:
             self._by.failed(error)
         _translate(error)
@@ -354,7 +354,7 @@ class TypedService:
             self._places.watches -= 1
 
     async def _next_changes(self, watch: Watch) -> Sequence[Change]:
-        """There may be none for days, so it ends with the caller's right."""
+        """Wait for changes, which may take days, or until the caller loses its permission."""
         async with nullcontext() if self._by is None else self._by.waiting():
             return await watch.some(CHANGES_AT_ONCE)
 
@@ -428,7 +428,9 @@ class TypedService:
         return kv.MergeReply(version=version, merged=merged)
 
     def _session(self, request: "_InSession") -> ReadSession | None:
-        """The session that a call belongs to; None: none. An empty token begins a new one."""
+        """Return the request's read session, or None if it has none. An empty token starts a new
+        one.
+        """
         if not request.HasField("session"):
             return None
         return self._clerk.session(request.session or None)
@@ -491,7 +493,7 @@ class _ReadOptions(TypedDict):
 
 
 def _reading(request: kv.GetRequest | kv.ListRequest) -> _ReadOptions:
-    """Raises InvalidArgument for a consistency that this version does not know."""
+    """Return a request's read options. Raise `InvalidArgument` for an unknown consistency."""
     consistency = _CONSISTENCIES.get(request.consistency)
     if consistency is None:
         raise InvalidArgument(f"unknown consistency {int(request.consistency)}")
@@ -500,14 +502,18 @@ def _reading(request: kv.GetRequest | kv.ListRequest) -> _ReadOptions:
 
 
 def _is_kept(request: kv.PutRequest | kv.DeleteRequest, *terms: object) -> bool:
-    """Whether this node may keep a write that names a consistency. Raises InvalidArgument."""
+    """Return whether a write with an explicit consistency may become a hinted write.
+
+    Raises:
+        InvalidArgument: The consistency is not valid for this write.
+    """
     if request.consistency != kv.ONE:
         raise InvalidArgument("the consistency of a write must be LINEARIZABLE or ONE")
     return allows_hinted_write(ONE, _once(request), *terms)
 
 
 def _operation(at: int, said: kv.BatchOperation) -> BatchOperation:
-    """Raises InvalidArgument for an operation that this version does not know, or that is none."""
+    """Convert a batch operation. Raise `InvalidArgument` if it is unknown or invalid."""
     if_version = said.if_version if said.HasField("if_version") else None
     match said.WhichOneof("write"):
         case "put":
@@ -524,7 +530,7 @@ def _operation(at: int, said: kv.BatchOperation) -> BatchOperation:
 
 
 def _write(at: int, said: kv.BatchOperation) -> Written:
-    """An operation of a transaction, which also adds."""
+    """Convert a transaction's write, which unlike a batch operation may be an addition."""
     if said.WhichOneof("write") != "add":
         return _operation(at, said)
     if_version = said.if_version if said.HasField("if_version") else None
@@ -534,7 +540,11 @@ def _write(at: int, said: kv.BatchOperation) -> Written:
 def _ttl(
     said: kv.PutRequest | kv.AppendRequest | kv.AddRequest | kv.BatchOperation,
 ) -> float | Keep | None:
-    """In seconds; the clerk checks it. Raises InvalidArgument."""
+    """Return the requested TTL in seconds, `KEEP` or None. The clerk validates the value.
+
+    Raises:
+        InvalidArgument: Both `ttl_seconds` and `keep_ttl` are set.
+    """
     if said.keep_ttl:
         if said.HasField("ttl_seconds"):
             raise InvalidArgument("ttl_seconds and keep_ttl are mutually exclusive")
@@ -543,7 +553,7 @@ def _ttl(
 
 
 def _check(at: int, said: kv.Check) -> Checked:
-    """Raises InvalidArgument for a check that this version does not know, or that is none."""
+    """Convert a transaction's check. Raise `InvalidArgument` if it is unknown or invalid."""
     match said.WhichOneof("is"):
         case "version":
             return Version(said.key, said.version)
@@ -559,7 +569,9 @@ def _check(at: int, said: kv.Check) -> Checked:
 def _once(
     request: kv.PutRequest | kv.AppendRequest | kv.DeleteRequest | kv.BatchRequest,
 ) -> IdempotencyKey | None:
-    """Raises InvalidArgument."""
+    """Return the idempotency key for `request_id`. Raise `InvalidArgument` if its length is
+    invalid.
+    """
     if not request.HasField("request_id"):
         return None
     name = request.request_id.encode()
@@ -579,9 +591,9 @@ def _token(session: ReadSession | None) -> str:
 
 
 def _translate(error: ShardKVError) -> NoReturn:
-    """The store's errors as the transport's, which carry gRPC's codes."""
+    """Raise the transport error, with its gRPC status code, that corresponds to a store error."""
     match error:
-        case NotOneShard():  # another number of shards might hold them in one
+        case NotOneShard():  # with another shard count, the keys might share a shard
             raise Refused("FAILED_PRECONDITION", str(error)) from error
         case ValueTooLong():
             raise Refused(
@@ -602,7 +614,7 @@ def _translate(error: ShardKVError) -> NoReturn:
             raise Refused("RESOURCE_EXHAUSTED", str(error)) from error
         case OutcomeUnknown():
             raise Unknown(str(error)) from error
-        case Unavailable() | Closed():  # closed: the node stops, and another one answers
+        case Unavailable() | Closed():  # the node is stopping, so the client should try another
             raise Unreachable(str(error)) from error
         case _:
             code = "UNAVAILABLE" if error.retriable else "FAILED_PRECONDITION"

@@ -1,17 +1,17 @@
-"""Serves a node's own linearizable reads from its replica, when that replica leads the key's group.
+"""A fast path for a node's own linearizable reads when it leads the key's group.
 
 HTTP and typed gRPC read through the node's client. On the leader, routing, tracking, encoding and
 decoding such a read cost more than the read itself. `LocalReads` instead collects the keys into a
-frame and passes it, unencoded, to `StoreService.answer`, which also answers the frames of remote
+frame and passes it, unencoded, to `StoreService.answer`, which also serves the frames of remote
 clients. Admission, metrics, the ReadIndex barrier and the check of shard ownership are therefore
 the same code for both.
 
 Invariants:
 
-- *A read joins only a frame that has not been passed on yet.* The frame's barrier therefore begins
+- *A read joins only a frame that has not been submitted yet.* The frame's barrier therefore starts
   after the read did, and the read sees every write that was acknowledged before it.
-- *Only a row is an answer.* After any other result, or after `FRAME_SECONDS` without one, the
-  ordinary client repeats the read. It alone retries, follows redirects and reports errors.
+- *Only a row completes a read.* After any other result, or after `FRAME_SECONDS` without one, the
+  ordinary client repeats the read. Only that client retries, follows redirects and reports errors.
 """
 
 import asyncio
@@ -34,11 +34,14 @@ from shardkv.types import Row
 FRAME_SECONDS: Final = 0.4
 """How long a frame may wait for its barrier before its reads are left to the ordinary client."""
 TIMEOUT_SECONDS_MIN: Final = 2 * FRAME_SECONDS + 0.05
-"""A read may wait for the frame before its own, too. One with less time is not served locally."""
+"""Minimum timeout for a local read, which may also have to wait for the preceding frame."""
 GATHER_ITERATIONS: Final = 16
 GATHER_SECONDS: Final = 0.005
-"""Bounds of the pause between two frames (`LocalReads._gather`). A caller needs about 3 loop
-iterations to come back through HTTP, and a dozen through gRPC."""
+"""Limits on the pause between two frames (`LocalReads._gather`).
+
+A caller needs about 3 event loop iterations to send its next read through HTTP, and about 12
+through gRPC.
+"""
 
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 _Read = tuple[Get, "asyncio.Future[Row | None]"]
@@ -61,7 +64,9 @@ class LocalReads:
         self._is_closed = False
 
     def read(self, key: bytes) -> "asyncio.Future[Row | None] | None":
-        """Start a read. If this or its future returns None, the caller must ask the group."""
+        """Start a read. If this or its future returns None, the caller must use the ordinary
+        client.
+        """
         view = self._view()
         if view is None or self._is_closed:
             return None
@@ -106,9 +111,9 @@ class LocalReads:
                     future.set_result(None)
 
     async def _gather(self, waiting: list[_Read], expected: int) -> None:
-        """Let the callers that were just answered join the next frame, if they come back at once.
+        """Give the callers that were just served a chance to join the next frame.
 
-        This only yields to other work and never sleeps, so an idle node passes it in microseconds.
+        This only yields to other work and never sleeps, so it takes microseconds on an idle node.
         """
         until = self._loop.time() + GATHER_SECONDS
         for _ in range(GATHER_ITERATIONS):
@@ -117,7 +122,7 @@ class LocalReads:
                 return
 
     async def _results(self, gid: GroupId, reads: list[_Read]) -> tuple[Result, ...]:
-        """Return one result for each read, or none at all if the group did not answer them."""
+        """Return one result for each read, or () if the group did not serve them."""
         frame = Frame(gid, 0, tuple([get for get, _ in reads]))
         try:
             async with asyncio.timeout(FRAME_SECONDS):
@@ -127,10 +132,11 @@ class LocalReads:
 
 
 def _may_read(server: GroupServer | None) -> bool:
-    """Return whether a replica leads its group and would answer a frame without delay.
+    """Return whether a replica leads its group and would serve a frame without delay.
 
     A replica of a group that was recovered without it is excluded, since clients no longer route to
-    it. So is one that holds requests for an arriving shard, which would delay reads of all others.
+    it. So is one that holds requests for an incoming shard, which would delay reads of all other
+    shards.
     """
     return server is not None and server.rsm.leads and server.is_meant and not server.holds
 

@@ -1,7 +1,7 @@
-"""How many connections a node takes, by how many files the system lets its process open.
+"""Connection limits derived from the process's limit on open files.
 
-A connection takes a file as much as a table of LevelDB does, and a node whose storage gets none
-must end. So the ports together get less than there are.
+Connections and LevelDB tables both use file descriptors, and a node whose storage cannot open a
+file must exit. The ports together therefore get only part of the limit.
 """
 
 import resource
@@ -11,20 +11,22 @@ from typing import Final, NamedTuple
 from labrpc.limits import CONNECTIONS_MAX, RESERVED_CONNECTIONS, PortLimits
 
 FILES_WANTED: Final = 65536
-"""With so many as many clients may connect as a port takes."""
+"""The limit at which the client port can accept its maximum number of connections."""
 FILES_MIN: Final = 1024
-"""With fewer a node does not start."""
+"""The minimum limit with which a node starts."""
 TABLES_MAX: Final = 1256
-"""Tables that the two databases keep open at most. LevelDB keeps no more than a fifth of what the
-process may open."""
+"""Maximum number of tables that the two databases keep open.
+
+LevelDB uses no more than a fifth of the process's limit.
+"""
 OTHER_FILES: Final = 100
-"""Logs, what is being written, Python's and gRPC's own."""
+"""Descriptors reserved for logs, files being written, Python and gRPC."""
 PEERS_MAX: Final = 1024
 HTTP_MAX: Final = 1024
 
 
 class ConnectionLimits(NamedTuple):
-    """What the ports get."""
+    """The connection limit of each port."""
 
     clients: PortLimits
     peers: PortLimits
@@ -32,15 +34,15 @@ class ConnectionLimits(NamedTuple):
 
 
 def open_file_limit() -> int:
-    """How many files this process may open."""
+    """Return the number of files that this process may open."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return soft if soft != resource.RLIM_INFINITY else 2**30
 
 
 def raise_open_file_limit() -> int:
-    """Raise the limit as far as the system lets this process, and return it.
+    """Raise the soft limit to the hard limit, and return the resulting limit.
 
-    The usual one is low for the sake of programs that use `select`, which this is none of.
+    The default is low for the sake of programs that use `select`, which shardkv does not.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
@@ -50,14 +52,14 @@ def raise_open_file_limit() -> int:
 
 
 def connection_limits(files: int, *, tls: bool) -> ConnectionLimits:
-    """Divide what the process may open among its ports.
+    """Divide the available file descriptors among the ports.
 
-    A partner takes two: gRPC's connection and a direct one. With TLS there may be as many again
-    whose handshake is not over.
+    Each client or peer uses two: a gRPC connection and a direct connection. With TLS, a third is
+    allowed for connections that are still in their handshake.
     """
     each = 3 if tls else 2
     left = files - min(files // 5, TABLES_MAX) - OTHER_FILES
-    # Of 16 parts the connections to other nodes have two, as many as come from them.
+    # Outgoing peer connections get 2 of the 16 shares, the same as incoming ones.
     peers = min(PEERS_MAX, 2 * left // (16 * each))
     reserved = min(RESERVED_CONNECTIONS, left // (16 * each))
     http = min(HTTP_MAX, 2 * left // 16)

@@ -1,8 +1,8 @@
-"""What a node knows of the directories of the others.
+"""What a node knows about the addresses and data directories of its peers.
 
-It knows its own directory, and `shardkv up` has written those of the others into the `cluster.yaml`
-beside it. Of nodes that were made in another way it knows where they answered: how they are started
-is not its to know.
+A node knows its own directory, and `shardkv up` lists the others in the `cluster.yaml` next to it.
+For nodes that were created in any other way, it knows only their last addresses, not how to start
+them.
 """
 
 from pathlib import Path
@@ -13,27 +13,27 @@ from shardkv.protocol.data_directories import NodeLocation, NodeLocations
 from shardkv.settings.table import ConfigError
 
 NODES_FILE: Final = "nodes"
-"""In a node's directory: the nodes that the controller named last."""
+"""The file in a node's directory that caches the controller's last list of nodes."""
 
 
 def locations_in_cluster_file(file: cluster_file.ClusterFile) -> NodeLocations:
-    """The homes that a cluster's file names."""
+    """Return the node locations listed in a cluster file."""
     return NodeLocations(
         tuple(NodeLocation(node, at.client, at.data) for node, at in file.nodes.items())
     )
 
 
 def known_locations(directory: Path, own: NodeLocation, cluster: bytes) -> NodeLocations:
-    """What the node of a directory knows.
+    """Return the node locations known to the node in `directory`.
 
-    The file beside it counts only if it speaks of this node, here, and of its cluster: a directory
-    may have been moved or copied.
+    The directory may have been moved or copied, so the neighboring cluster file is used only if it
+    has the same cluster ID and lists this node at this path.
     """
     path = directory.parent / cluster_file.NAME
     if path.exists():
         try:
             file = cluster_file.read(path)
-        except ConfigError:  # it is people's to edit, and says what is wrong when `up` reads it
+        except ConfigError:  # users may edit the file, and `up` reports its errors
             return NodeLocations((own,))
         place = file.nodes.get(own.node)
         if file.cluster == cluster.hex() and place is not None and Path(place.data) == directory:
@@ -42,21 +42,21 @@ def known_locations(directory: Path, own: NodeLocation, cluster: bytes) -> NodeL
 
 
 class PeerDirectories:
-    """What a node knows of all nodes, also before it has heard the controller."""
+    """The locations of all nodes, available even before the controller has responded."""
 
     def __init__(self, directory: Path, own: NodeLocation, cluster: bytes) -> None:
         self._given = directory, own, cluster
         self._known: tuple[NodeLocation, ...] | None = None
 
     def known(self) -> tuple[NodeLocation, ...]:
-        """The nodes; `directory` is "" where it is not known."""
-        if self._known is None:  # read once it is asked for: while all is well nobody asks
+        """Return the known nodes. `directory` is "" if it is unknown."""
+        if self._known is None:  # read lazily, because a healthy cluster never needs it
             self._known = known_locations(*self._given).nodes
         homes = {home.node: home for home in self._known}
         return (*self._known, *(one for one in self._registered() if one.node not in homes))
 
     def _registered(self) -> list[NodeLocation]:
-        """Those that the controller named last, in this life or an earlier one."""
+        """Return the nodes that the controller last reported, possibly before a restart."""
         try:
             lines = (self._given[0] / NODES_FILE).read_text(encoding="utf-8").splitlines()
         except (OSError, UnicodeDecodeError):

@@ -1,4 +1,4 @@
-"""Refuse every request for a new replica on a cordoned, draining or drained node.
+"""Reject every request for a new replica on a cordoned, draining or drained node.
 
 Planners choose targets from states that may be stale, and tools of older releases do not know the
 states at all. The nodes therefore check again, with a linearizable read from the controller.
@@ -6,12 +6,12 @@ states at all. The nodes therefore check again, with a linearizable read from th
 Invariant: if a drain has recorded its node as draining and then sees no member on that node, no
 replica is created there until the node is uncordoned.
 
-A replica is added in three steps: the group commits a learner, the target node reads its own
-state, and the target creates the replica. If that read precedes the drain's record, so does the
-learner, and the drain sees it. Otherwise the target refuses, and a learner without a replica never
-votes. The group's leader makes the same check before it adds the learner. That check alone would
-leave a gap, but it rejects the usual case without any effect, and it covers targets that run an
-older release.
+A replica is added in three steps: the group commits a learner, the target node reads its own state,
+and the target creates the replica. If that read precedes the drain's record, so does the learner,
+and the drain sees it. Otherwise the target rejects the request, and a learner without a replica
+never votes. The group's leader makes the same check before it adds the learner. That check alone
+would leave a gap, but it rejects the usual case without any effect, and it covers targets that run
+an older release.
 
 A new group has no log before its first replica exists. `shardkv.admin.configuration.join` closes
 that gap by reading the states again before the group is given shards.
@@ -30,10 +30,11 @@ READ_SECONDS: Final = 3.0
 
 
 async def check_placement(controller: ControllerClient, nodes: Sequence[str]) -> None:
-    """Return if all the nodes may be given a replica.
+    """Check that a replica may be placed on each of the nodes.
 
     Raises:
-        Refused: FAILED_PRECONDITION if one may not, ABORTED if the controller does not answer.
+        Refused: FAILED_PRECONDITION if a node is not eligible, ABORTED if the controller is
+            unavailable.
     """
     try:
         view = await controller.newest(timeout=READ_SECONDS)

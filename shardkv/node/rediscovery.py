@@ -1,9 +1,10 @@
-"""Finds the other nodes again where most of them have other addresses than before.
+"""Rediscovery of peers after most nodes have changed their addresses.
 
-A group's log says where its members were when they came, and who has moved is found by what it says
-to the others. But where a majority moved at once, as by new addresses for a whole network or other
-ports for a whole `shardkv up`, nobody knows where to say anything. So while a replica hears no
-leader, the nodes that the settings name are asked who they are, and where.
+A group's log records each member's address at the time it joined, and a member that has moved
+announces its new address in its messages. If a majority moves at once, for example because a
+network is renumbered or `shardkv up` uses new ports, no node knows where to send those messages.
+While a replica has no leader, the node therefore queries the configured seeds for their names and
+addresses.
 """
 
 import asyncio
@@ -21,16 +22,16 @@ from shardkv.protocol.admin import STATUS, NodeStatus
 log = logging.getLogger("shardkv.reunion")
 
 LOOK_SECONDS: Final = 3.0
-"""How often to look whether a replica hears no leader; an election takes less."""
+"""Interval between checks for leaderless replicas. It is longer than an election."""
 ASK_SECONDS: Final = 1.0
 
 
 class Rediscovery:
-    """`start` it; it works until `close`.
+    """Queries the seeds while a replica has no leader, from `start` until `close`.
 
     Args:
-        seeds: Where nodes of the cluster may take clients' calls.
-        met: Told of each node that answers, and at which of the seeds.
+        seeds: Client addresses at which the cluster's nodes may be listening.
+        met: Called with the name and the seed of each node that responds.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
-"""Tells the controller where this node is, and who the members of the groups are that it leads.
+"""Registers this node's addresses, and the members of the groups it leads, with the controller.
 
-The groups' own logs are the truth about their members. What the controller holds is how others find
-them, so it is told again whenever it differs from the truth.
+Each group's log is the source of truth for its membership. The controller's directory serves only
+for discovery, and is updated whenever it differs.
 """
 
 import asyncio
@@ -20,13 +20,13 @@ from shardkv.server.config_feed import ConfigFeed
 log = logging.getLogger("shardkv.reporter")
 
 REPORT_SECONDS: Final = 1.0
-"""How often what the controller says is compared with what is so."""
+"""Interval between comparisons of the controller's directory with the local state."""
 FIRST_SECONDS: Final = 0.05
-"""How often a node that has just started looks whether it has heard of the controller yet."""
+"""Interval at which a starting node checks for its first view from the controller."""
 
 
 class Registrar:
-    """`start` it; it compares and reports until `close`."""
+    """Keeps this node's entries in the directory up to date from `start` until `close`."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class Registrar:
             if view is not None:
                 try:
                     await self._compare(view.directory)
-                except ShardCtrlerError as error:  # the next comparison finds the same difference
+                except ShardCtrlerError as error:  # the next comparison retries
                     log.debug("failed to report to the controller: %s", error)
             await asyncio.sleep(REPORT_SECONDS)
 
@@ -68,7 +68,7 @@ class Registrar:
                 continue
             version = replica.core.log.membership_index
             if version > replica.core.commit or version <= known.version:
-                continue  # it may be undone yet, or is no news
+                continue  # uncommitted, or already reported
             members = self._members(gid, replica, directory)
             if {member.node for member in known.members} != {member.node for member in members}:
                 await self._client.update_members(gid, version, members, uuid=replica.record.uuid)
@@ -76,12 +76,12 @@ class Registrar:
     def _members(
         self, gid: GroupId, replica: Replica, directory: Directory
     ) -> tuple[GroupMember, ...]:
-        """The voters, with the addresses at which their nodes are registered.
+        """Return the voters with the registered client addresses of their nodes.
 
-        They are reported under a version: the index of the membership in the group's log, or, if
-        the log is cut above that, the index after which the log begins. That version grows with
-        each change, whoever reports it: a change is appended behind all that is committed, and a
-        log is cut below what is committed.
+        They are reported under a version: the log index of the membership entry or, if that entry
+        was compacted, the last compacted index. The version increases with every change, whichever
+        replica reports it, because a change is appended after all committed entries and only
+        committed entries are compacted.
         """
         known = {member.node: member.address for member in directory.members(gid)}
         return tuple(

@@ -1,14 +1,15 @@
-"""Deletes replicas that their groups have removed: they are told, or find out themselves.
+"""Deletion of local replicas that were removed from their groups.
 
-A removed replica hears of it from its leader (`Facts.removed`: the removal is committed
-in its own log). One that was away meanwhile is still a voter by its own log, and would ask for
-votes for ever without getting any. So a replica that hears no leader asks the cluster's nodes about
-itself.
+A removed replica normally learns of its removal from the leader (`RaftStatus.removed`: the removal
+is committed in its own log). One that was down at the time is still a voter according to its own
+log, and would request votes forever without success. A replica without a leader therefore asks the
+cluster's nodes whether it is still a member.
 
-Why no replica goes that is needed: an answer goes only by what is *committed* where it was given,
-and says "removed" only if this very id was given and is no member's any more. An id is never given
-again. So the answer stays true for ever, whoever gave it and however long it was on its way. A
-deleted replica leaves a tombstone: the node never takes that id back.
+Invariant: a replica that is still a member is never deleted. A node responds only from its
+*committed* membership, and reports "removed" only if the replica ID was assigned and no longer
+belongs to a member. IDs are never reused, so that response stays true forever, whichever node sent
+it and however long it was delayed. A deleted replica leaves a tombstone, so the node never accepts
+that ID again.
 """
 
 import asyncio
@@ -29,20 +30,20 @@ log = logging.getLogger("shardkv.departing")
 
 LOOK_SECONDS: Final = 0.5
 REMOVAL_GRACE_SECONDS: Final = 1.0
-"""How long a removed replica stays: its last answer shall reach the leader, which
-then stops telling it."""
+"""How long a removed replica keeps running, so that its last reply reaches the leader and the
+leader stops notifying it.
+"""
 ALONE_SECONDS: Final = 3.0
-"""A replica that has had no leader for so long asks whether it is still a member, and
-asks again as often."""
+"""Time without a leader after which a replica checks its membership, and the retry interval."""
 ASK_SECONDS: Final = 1.0
 
 
 class ReplicaRemoval:
-    """Looks after the replicas of one node. `start` it; it works until `close`.
+    """Deletes a node's removed replicas from `start` until `close`.
 
     Args:
-        feed: Knows where the cluster's nodes take calls.
-        retire: Stops a group's replica here and deletes it, durably.
+        feed: Provides the addresses of the cluster's nodes.
+        retire: Stops the local replica of a group and deletes it durably.
     """
 
     def __init__(
@@ -57,7 +58,7 @@ class ReplicaRemoval:
         self._transport = transport
         self._retire = retire
         self._loop = asyncio.get_running_loop()
-        self._known_since: dict[GroupId, float] = {}  # since when it is known to be removed
+        self._known_since: dict[GroupId, float] = {}  # when the removal became known
         self._alone_since: dict[GroupId, float] = {}
         self._task: asyncio.Task[None] | None = None
 
@@ -72,7 +73,7 @@ class ReplicaRemoval:
             await asyncio.sleep(LOOK_SECONDS)
             for gid, replica in list(self._host.replicas.items()):
                 removed = not self._is_well(gid, replica) and await self._is_removed(gid, replica)
-                # Another may have taken its place while the others were asked about it.
+                # The replica may have been replaced while the peers were queried.
                 if removed and self._host.replicas.get(gid) is replica:
                     log.warning(
                         "replica %d is no longer a member of group %d; deleting its data "
@@ -83,7 +84,7 @@ class ReplicaRemoval:
                     self._alone_since.pop(gid, None)
 
     def _is_well(self, gid: GroupId, replica: Replica) -> bool:
-        """Whether the replica is a member, as far as it knows, and hears a leader."""
+        """Return whether the replica considers itself a member and has a live leader."""
         if replica.core.removed:
             return False
         self._known_since.pop(gid, None)
@@ -93,8 +94,9 @@ class ReplicaRemoval:
         return True
 
     async def _is_removed(self, gid: GroupId, replica: Replica) -> bool:
-        """For a replica that is not well: whether it has been known for long
-        enough to be no member."""
+        """Return whether a replica that failed `_is_well` is confirmed as removed and may be
+        deleted.
+        """
         now = self._loop.time()
         if replica.core.removed:
             return now - self._known_since.setdefault(gid, now) >= REMOVAL_GRACE_SECONDS
@@ -104,7 +106,7 @@ class ReplicaRemoval:
         return await self._peers_confirm_removal(gid, replica)
 
     async def _peers_confirm_removal(self, gid: GroupId, replica: Replica) -> bool:
-        """Whether any other node knows that the removal of this replica is committed."""
+        """Return whether any other node has committed the removal of this replica."""
         if self._feed.view is None:
             return False
         nodes = self._feed.view.directory.nodes

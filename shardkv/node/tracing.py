@@ -1,26 +1,27 @@
-"""OpenTelemetry spans of one write: the clerk, the node it asks, the leader's log, the followers.
+"""OpenTelemetry tracing of a write through the clerk, the leader and the followers.
 
-Only this module and `process/span_export.py` import OpenTelemetry, and only a process that was told
-to trace imports them: `pip install opentelemetry-sdk opentelemetry-exporter-otlp-proto-http`, or
-the extra `otel`. Whether an operation is traced is decided where it begins, by the sampler of the
-clerk's provider. Only if it is, its W3C `traceparent` travels: beside the operation in the clerk's
-frame, and beside the entry in the leader's appends. So writes that nobody traces cost one `is None`
-for each frame.
+Only this module and `process/span_export.py` import OpenTelemetry, and they are imported only if
+tracing is enabled. Install the `otel` extra, or run `pip install opentelemetry-sdk
+opentelemetry-exporter-otlp-proto-http`.
+
+The sampler of the clerk's provider decides whether an operation is traced. Only then is its W3C
+`traceparent` propagated, with the operation in the clerk's frame and with the entry in the leader's
+appends. Untraced writes therefore cost one `is None` check per frame.
 
 =====================  ==============================================================
-span                   from -> to
+span                   start -> end
 =====================  ==============================================================
-`clerk.put`            the call -> its answer; child of the caller's current span
-`node.write`           the frame's arrival at the leader -> its reply
-`raft.propose`         the frame's arrival -> the entry's place in the log
-`raft.fsync`           an entry goes to the disk -> it is there; on every replica
-`raft.replicate`       an append leaves -> its follower has acknowledged it
-`raft.append`          at a follower: the append's arrival -> the entry is on its disk
-`raft.commit`          the entry's place -> it is committed, and durable at the leader
-`raft.apply`           the machine applies the batch that holds the entry
+`clerk.put`            the call -> its result; a child of the caller's current span
+`node.write`           the frame arrives at the leader -> its reply
+`raft.propose`         the frame arrives -> the entry is appended to the log
+`raft.fsync`           the disk write starts -> it is durable; on every replica
+`raft.replicate`       an append is sent -> the follower acknowledges it
+`raft.append`          on a follower: the append arrives -> the entry is durable
+`raft.commit`          the entry is appended -> committed and durable on the leader
+`raft.apply`           the state machine applies the batch that contains the entry
 =====================  ==============================================================
 
-Spans carry group, node, index, term and counts: never a key, a value or any other bytes of a user.
+Spans carry the group, node, index, term and counts, but never keys, values or other user data.
 """
 
 import asyncio
@@ -42,12 +43,11 @@ from shardkv.protocol.kv import Frame, Proposal
 from shardkv.protocol.ttl_codec import without_time
 
 ENTRIES_MAX: Final = 64
-"""How many traced entries of one replica are followed at a time. For one more,
-the oldest is let go."""
+"""Maximum number of traced entries in flight per replica. Beyond that, the oldest is dropped."""
 
 
 def context_of(parent: str) -> Context | None:
-    """The span that a `traceparent` names, as a context; None if it names none."""
+    """Return the context for a `traceparent` value, or None if it is invalid."""
     if len(parent) > CONTEXT_CHARACTERS_MAX:
         return None
     found = PROPAGATOR.extract({PARENT: parent})
@@ -55,11 +55,11 @@ def context_of(parent: str) -> Context | None:
 
 
 class Tracing:
-    """Spans of what one node does.
+    """Creates the spans of one node.
 
     Args:
-        provider: Where the spans go. Its sampler must follow the decision of a span's parent.
-        node: The node's name, which goes into every span.
+        provider: Receives the spans. Its sampler must be parent-based.
+        node: The node's name, which is attached to every span.
     """
 
     def __init__(self, provider: TracerProvider, node: str) -> None:
@@ -69,7 +69,7 @@ class Tracing:
         self._groups: dict[GroupId, GroupTracer] = {}
 
     def group(self, gid: GroupId) -> "GroupTracer":
-        """The tracer of this node's replica of a group, which is about to run."""
+        """Return a tracer for the local replica of a group that is about to start."""
         tracer = GroupTracer(self._spans, {"shardkv.node": self._node, "shardkv.group": gid})
         self._groups[gid] = tracer
         return tracer
@@ -78,17 +78,19 @@ class Tracing:
     def request(
         self, method: str, route: str, parent: str, about: Mapping[str, str | int]
     ) -> Iterator[Callable[[int], None]]:
-        """The span of one HTTP request, until its answer is ready. It has what OpenTelemetry's
-        *semantic conventions for HTTP spans* ask of a server.
+        """Trace one HTTP request until its response is ready.
+
+        The span has the server attributes required by OpenTelemetry's semantic conventions for HTTP
+        spans.
 
         Args:
-            route: Its path, with names such as `{key}` in the place of what a user wrote; empty if
-                there is nothing at the path.
+            route: The route template, with placeholders such as `{key}` instead of user data. Empty
+                if no route matches.
             parent: The request's `traceparent`.
-            about: More attributes.
+            about: Additional attributes.
 
-        Returns:
-            As a context manager: a function to be called with the answer's status.
+        Yields:
+            A function to call with the response's status code.
         """
         with self._spans.start_as_current_span(
             f"{method} {route}".rstrip(),
@@ -107,7 +109,7 @@ class Tracing:
 
             def answered(status: int) -> None:
                 span.set_attribute("http.response.status_code", status)
-                if status >= 500:  # a refusal of 4xx is no error of the server's
+                if status >= 500:  # a 4xx status is not a server error
                     failed(str(status))
 
             def failed(because: str) -> None:
@@ -116,12 +118,12 @@ class Tracing:
 
             try:
                 yield answered
-            except BaseException as error:  # its client has left
+            except BaseException as error:  # the client has disconnected
                 failed(type(error).__name__)
                 raise
 
     def begin(self, frame: Frame) -> Sequence[Span]:
-        """A clerk's frame came: a span for each of its operations that is traced."""
+        """Start a span for each traced operation of an incoming frame."""
         if not frame.traces:
             return ()
         begun: list[Span] = []
@@ -147,7 +149,7 @@ class Tracing:
         return begun
 
     def end(self, frame: Frame, spans: Sequence[Span]) -> None:
-        """The frame was answered, or given up."""
+        """End the spans of a frame that was completed or canceled."""
         for at, _ in frame.traces:
             operation = frame.operations[at]
             if isinstance(operation, Proposal) and frame.gid in self._groups:
@@ -157,27 +159,26 @@ class Tracing:
 
 
 class _Traced:
-    """One entry on its way, at one replica: the parents of its spans, and the
-    spans that are open."""
+    """The parent contexts and open spans of one in-flight entry on one replica."""
 
     __slots__ = ("appended", "applied", "committing", "parents", "sending")
 
     def __init__(self, parents: Sequence[Context]) -> None:
         self.parents = parents
-        self.appended: Sequence[Span] = ()  # at a follower: until it is on the disk
-        self.committing: Sequence[Span] = ()  # at the leader
-        self.sending: dict[ReplicaId, Span] = {}  # at the leader
+        self.appended: Sequence[Span] = ()  # on a follower, until the entry is durable
+        self.committing: Sequence[Span] = ()  # on the leader
+        self.sending: dict[ReplicaId, Span] = {}  # on the leader
         self.applied = False
 
     def end(self, because: str) -> None:
-        """Let go of it, wherever it is."""
+        """End all open spans with an error status."""
         for span in (*self.appended, *self.committing, *self.sending.values()):
             span.set_status(StatusCode.ERROR, because)
             span.end()
 
 
 class GroupTracer:
-    """Follows the traced entries of one replica; a `raft.host.tracing.EntryTracer`."""
+    """Traces the entries of one replica; implements `raft.host.tracing.EntryTracer`."""
 
     def __init__(self, spans: trace.Tracer, about: Mapping[str, str | int]) -> None:
         self._tracer = spans
@@ -189,20 +190,22 @@ class GroupTracer:
         self._applied = Index(0)
 
     def expect(self, command: bytes, write: Span) -> None:
-        """This command is about to be proposed. No other has the same bytes: they hold
-        session and sequence."""
+        """Register a command that is about to be proposed.
+
+        Its bytes identify it, because they include the session and sequence number.
+        """
         if len(self._expected) < ENTRIES_MAX and command not in self._expected:
             context = trace.set_span_in_context(write)
             self._expected[command] = (context, self._start("raft.propose", context))
 
     def forget(self, command: bytes) -> None:
-        """The command was answered. If it is still expected, it was never proposed."""
+        """Unregister a completed command. If it is still registered, it was never proposed."""
         found = self._expected.pop(command, None)
         if found is not None:
             found[1].set_status(StatusCode.ERROR, "not proposed")
             found[1].end()
 
-    # What the replica tells
+    # Callbacks from the replica
 
     def placed(self, id: EntryId, commands: Sequence[bytes]) -> None:
         if not self._expected:
@@ -226,7 +229,7 @@ class GroupTracer:
             traced = self._traced.get(entry.id)
             if traced is not None and len(found) < TRACES_MAX:
                 span = traced.sending.get(message.target)
-                if span is None:  # of several writes in one entry the first one's
+                if span is None:  # with several writes in one entry, use the first as the parent
                     span = self._start("raft.replicate", traced.parents[0], entry.id)
                     span.set_attribute("shardkv.to", message.target)
                     traced.sending[message.target] = span
@@ -242,7 +245,7 @@ class GroupTracer:
             for index, parent in traces:
                 context = context_of(parent)
                 is_news = index > self._applied and index in ids and ids[index] not in self._traced
-                if is_news and context is not None:  # else it was sent twice
+                if is_news and context is not None:  # otherwise it is a duplicate
                     span = self._start("raft.append", context, ids[index], SpanKind.SERVER)
                     entry = self._follow(ids[index], [trace.set_span_in_context(span)])
                     entry.appended = (span,)
@@ -307,7 +310,7 @@ class GroupTracer:
                 self._let_go(id, traced)
 
     def _let_go(self, id: EntryId, traced: _Traced) -> None:
-        """Follow it no further once it is applied here, and acknowledged where it was sent."""
+        """Stop tracking an entry once it is applied here and acknowledged by every recipient."""
         if traced.applied and not traced.sending:
             del self._traced[id]
 

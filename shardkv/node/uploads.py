@@ -1,8 +1,7 @@
-"""Places for the files that clients send to a node, by HTTP or by gRPC.
+"""Concurrency and memory limits for file uploads over HTTP and gRPC.
 
-A client may be slow, or pause, so there are many places. What they cost is bounded all the same: a
-file has up to half a MiB that is not sent yet, and the more files there are the fewer chunks each
-has on their way.
+Clients may be slow or pause, so there are many upload slots. Memory is still bounded: each upload
+buffers up to 0.5 MiB, and the more uploads there are, the fewer chunks each may have in flight.
 """
 
 import asyncio
@@ -13,14 +12,14 @@ from typing import Final
 from shardkv.client.recipes.files import FileWriter, Opening
 
 UPLOADS_MAX: Final = 64
-"""Files that a node takes at a time; others wait for their turn."""
+"""Maximum number of concurrent uploads per node. Further uploads wait for a slot."""
 CHUNKS_MAX: Final = 72
-"""Of all files on their way at a time, half a MiB each."""
+"""Maximum number of chunks in flight across all uploads, at 0.5 MiB each."""
 CHUNKS_EACH: Final = 6
 
 
 class UploadSlots:
-    """The files that are being sent."""
+    """The uploads in progress on a node."""
 
     def __init__(self) -> None:
         self._places = asyncio.Semaphore(UPLOADS_MAX)
@@ -28,7 +27,7 @@ class UploadSlots:
 
     @asynccontextmanager
     async def place(self, opening: Opening[FileWriter]) -> AsyncIterator[FileWriter]:
-        """Wait for a place, then open a file to write it there."""
+        """Wait for a free slot, then open the file for writing."""
         async with self._places, opening as out:
             self._files[out] = None
             self._share()

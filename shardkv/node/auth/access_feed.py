@@ -1,17 +1,18 @@
-"""How a node hears who may do what, and what holds there while the controller is silent.
+"""Keeps a node's user table in sync with the controller, and defines its behavior when it cannot.
 
-Each change of the table raises the version of the controller's directory. So the watch that every
-node holds wakes (`ConfigFeed`), and the node asks for the table. It keeps it on disk, and then all
-doors go by it at once.
+Every change to the table increments the version of the controller's directory. That wakes the watch
+that each node holds (`ConfigFeed`), and the node fetches the table. It persists the table and then
+switches all endpoints to it at once.
 
-- *The controller has no majority*: the last table holds, also after a restart. Nobody can change
-  rights then, so none was missed.
-- *This node alone is cut off*: somebody who is no user any more may still come in here. `age` tells
-  for how long that may have been so, and `rights_age_max_seconds` bounds it.
-- *The node has yet to hear*, or its file is damaged: nobody but nodes is let in.
-- *The cluster is being founded with `admin_password_file`*: the same, until it has its table.
-- *The controller lost its last changes*, and goes on from a survivor: the newer table holds here.
-  `shardkv ctl recover` gives it back to the controller.
+- *The controller has no quorum.* The last table stays in effect, even after a restart. Permissions
+  cannot change without a quorum, so no change is missed.
+- *Only this node is partitioned.* A removed user may still be admitted here. `age` reports how long
+  that may have been the case, and `rights_age_max_seconds` limits it.
+- *The node has not received the table yet, or its file is damaged.* Only other nodes are admitted.
+- *The cluster is being bootstrapped with `admin_password_file`.* Only other nodes are admitted
+  until the table exists.
+- *The controller was recovered from a survivor and lost its latest changes.* This node keeps its
+  newer table, and `shardkv ctl recover` restores that table to the controller.
 """
 
 import asyncio
@@ -37,25 +38,28 @@ log = logging.getLogger("shardkv.access")
 
 ANSWER_SECONDS: Final = 2.0
 ASK_SECONDS: Final = 1.0
-"""How often the controller is asked at most, because of somebody whom this node does not know."""
+"""Minimum interval between controller queries that are triggered by unknown credentials."""
 LOOK_SECONDS: Final = 0.25
-"""How often it is looked whether the table is too old."""
+"""Interval between checks of whether the table is too old."""
 CONFIRM_SECONDS: Final = 10.0
-"""How often the file is told that the table still holds."""
+"""Interval at which the file's modification time is updated while the table is current."""
 
 Aside = Callable[[Callable[[], None]], Awaitable[None]]
 
 
 class AccessFeed:
-    """Keeps `keeper` by the controller's newest table. `start` it as soon as that can be asked.
+    """Keeps the authenticator `keeper` up to date with the controller's user table.
+
+    Call `start` as soon as the controller can be queried.
 
     Args:
-        directory: The node's.
-        aside: Runs in a thread what waits for the disk.
-        proves: Whether this node can prove to others that it is one. One that cannot is in no
-            cluster that has users, so it need not wait to hear of them.
-        age_max: After so many seconds without the controller nobody but nodes is let in; 0: never.
-        born_protected: Whether a new cluster is to get its table before its first configuration.
+        directory: The node's directory.
+        aside: Runs blocking disk I/O in a thread.
+        proves: Whether this node can authenticate as a node. One that cannot is never in a cluster
+            with users, so it does not wait for the table.
+        age_max: Seconds without contact with the controller after which only nodes are admitted. 0
+            means no limit.
+        born_protected: Whether a new cluster gets its user table before its first configuration.
     """
 
     def __init__(
@@ -75,12 +79,12 @@ class AccessFeed:
         self.keeper = Authenticator(users, self._ask, founding=new and not born_protected)
         self._born_protected = born_protected
         self.is_refused = False
-        """Whether the controller has said last that this is no node."""
+        """Whether the controller's last response rejected this node's credentials."""
         self._loop = asyncio.get_running_loop()
         self._heard_at = self._loop.time() - (access_file.age(directory) if age_max else 0.0)
         self._asked_at = self._confirmed_at = float("-inf")
         self._news = asyncio.Event()
-        self._is_behind = True  # whether there was news after which the table was not asked for
+        self._is_behind = True  # whether the directory changed since the table was fetched
         self._one_at_a_time = asyncio.Lock()
         self._next: asyncio.Task[None] | None = None
         self._following: asyncio.Task[None] | None = None
@@ -90,18 +94,21 @@ class AccessFeed:
 
     @property
     def age(self) -> float:
-        """For how many seconds this node may have missed a change."""
-        if self._feed is not None and not self._is_behind:  # the directory is as it was then
+        """The number of seconds for which this node may have missed a change."""
+        # the directory was unchanged at that time
+        if self._feed is not None and not self._is_behind:
             self._heard_at = max(self._heard_at, self._feed.heard_at)
         return max(0.0, self._loop.time() - self._heard_at)
 
     @property
     def held(self) -> Access:
-        """The newest table that was heard here, also if it is too old to let anybody in."""
+        """The latest table received here, even if it is too old to admit clients."""
         return self._access or NO_ACCESS
 
     def is_signed(self) -> None:
-        """The directory says that there are users: what the file lacks was lost."""
+        """Handle a directory that is marked as having users. A missing table then counts as
+        lost.
+        """
         if self._access is not None and not self._access.version:
             log.error(
                 "the file %s is missing; rejecting clients until the user table is received "
@@ -118,16 +125,16 @@ class AccessFeed:
         rng: Random,
         sign: Callable[[], Awaitable[None]],
     ) -> None:
-        """Follow the controller.
+        """Start following the controller.
 
         Args:
-            sign: Lets programs that know no users leave the directory alone.
+            sign: Marks the directory so that versions without authentication do not open it.
         """
         self._client, self._feed, self._sign = client, feed, sign
         self._backoff = Backoff(rng)
         feed.listen(self._on_access_change)
         self._check_staleness()
-        # some may have come before; and a node that is refused shall say why
+        # Earlier changes may have been missed, and a rejected node should log the reason.
         self._on_access_change()
         self._following = start_supervised_task(
             self._follow, "the watch for permission changes failed"
@@ -178,8 +185,11 @@ class AccessFeed:
             access_file.confirm(self._directory)
 
     async def _ask(self) -> None:
-        """Ask because of somebody who is not known here. Who comes later may have been made a user
-        after this question was put: so it waits for the next one."""
+        """Refresh the table because of unknown credentials.
+
+        A caller never joins a query that was already sent, because its user may have been created
+        since. It waits for the next query instead.
+        """
         if self._next is None:
             self._next = self._loop.create_task(self._ask_in_turn())
         await asyncio.shield(self._next)
@@ -190,12 +200,12 @@ class AccessFeed:
         await self._look()
 
     async def _look(self) -> bool:
-        """Ask for the newest table; whether there was an answer."""
+        """Fetch the latest table, and return whether the controller responded."""
         if self._client is None:
             return False
         async with self._one_at_a_time:
             known, asked_at = self._access or NO_ACCESS, self._loop.time()
-            is_founded = self._feed is not None and self._feed.number > 0  # before it is asked
+            is_founded = self._feed is not None and self._feed.number > 0  # read before the query
             try:
                 newest = await self._client.access(known, timeout=ANSWER_SECONDS)
             except NotAllowed:
@@ -208,7 +218,7 @@ class AccessFeed:
                 return False
             self.is_refused = False
             if self._born_protected and self._access is None and not (newest.version or is_founded):
-                return True  # the table is yet to come, and that will be news
+                return True  # the table does not exist yet; its creation wakes the watch
             if newest.version < known.version:
                 log.warning(
                     "the controller's user table is older than this node's; see `ctl recover`"
@@ -223,7 +233,7 @@ class AccessFeed:
             users = access_file.users_of(newest)
         except InvalidArgument as error:
             log.error("cannot decode the user table; rejecting all clients: %s", error)
-            self._access = None  # or `_check_staleness` would let the former users in again
+            self._access = None  # otherwise `_check_staleness` would restore the old users
             self.keeper.close()
             return
         if newest.version:
@@ -235,4 +245,4 @@ class AccessFeed:
 
 
 async def _no_sign() -> None:
-    """What `sign` is until there is a directory to sign."""
+    """Do nothing. This is the value of `sign` until `start` provides one."""

@@ -1,14 +1,14 @@
-"""Writes down who has logged in, who was refused, and what operators did: one JSON object a line.
+"""The audit log: logins, rejections and operator actions, as one JSON object per line.
 
     {"time": ..., "event": "refusal", "user": "web", "address": "10.0.0.7", "door": "http",
      "what": "PUT /kv/{key}", "outcome": "user web may not write 'billing/7'; ...", "count": 1}
 
-Reads and writes of keys are not written down. Logins and refusals come in floods, so those that
-are alike are folded: the first is written at once, and the others as one line a minute, with their
-count and the outcome of the last. So a stranger cannot push the rest out of the file in a moment.
+Key reads and writes are not logged. Logins and rejections can arrive in floods, so identical ones
+are aggregated. The first is written immediately, and the rest as one line per minute with their
+count and the last outcome. An attacker therefore cannot quickly push other events out of the file.
 
-*No secret gets here.* A line has no header, body or credential. A name that no user has is left
-out, since people type their password where the name belongs.
+*The log contains no secrets.* A line never includes a header, body or credential. Unknown user
+names are omitted, because people sometimes type their password into the name field.
 """
 
 import asyncio
@@ -23,31 +23,33 @@ from shardkv.util.text import one_line
 
 FOLD_SECONDS: Final = 60.0
 KINDS_MAX: Final = 1024
-"""So many kinds of lines are folded apart. Further ones are folded by their event and door."""
+"""Maximum number of distinct events aggregated separately. Others are grouped by type and
+endpoint.
+"""
 TEXT_CHARACTERS_MAX: Final = 2048
 OK: Final = "ok"
 MANY: Final = "*"
 
 Event = Literal["login", "refusal", "change", "backup"]
 Door = Literal["clients", "peers", "grpc", "http"]
-"""Our own protocol at either port, typed gRPC, and HTTP."""
+"""An endpoint: the native protocol on the client or peer port, typed gRPC, or HTTP."""
 DOORS: Final[tuple[Door, ...]] = ("clients", "peers", "grpc", "http")
 
 
 class AuditEvent(NamedTuple):
-    """Who has asked for what."""
+    """The caller and the action of an audited request."""
 
     user: str
-    """Empty: nobody has the name that was shown."""
+    """The user name, or "" if no user has the name that was presented."""
     address: str
-    """Without the port, which differs with each connection."""
+    """The caller's address without the port, which differs for each connection."""
     door: Door
     what: str
 
 
 @dataclass(slots=True)
 class _SuppressedEvents:
-    """What was alike since the last line of its kind."""
+    """The repetitions of an event since its last line was written."""
 
     timer: asyncio.TimerHandle
     count: int = 0
@@ -55,11 +57,11 @@ class _SuppressedEvents:
 
 
 class AuditLog:
-    """One for all doors of a node.
+    """The audit log, shared by all endpoints of a node.
 
     Args:
-        write: Has a line written, and does not wait for that; None: refusals are only counted.
-        when: The time, as text.
+        write: Queues a line for writing without blocking. If None, rejections are only counted.
+        when: Returns the current time as text.
     """
 
     def __init__(
@@ -77,19 +79,19 @@ class AuditLog:
         self._fold("refusal", deed, why)
 
     def refused(self, deed: AuditEvent, error: ShardKVError) -> None:
-        """A refusal by the error that says why."""
+        """Record a rejection caused by `error`."""
         if isinstance(error, WrongLogin | TooManyLogins):
             deed = deed._replace(user=error.known_name, what="login")
-        # The text of that one has the name as it was typed.
+        # The message of `TooManyLogins` contains the name as it was typed.
         why = "too many wrong passwords" if isinstance(error, TooManyLogins) else str(error)
         self.refusal(deed, why)
 
     def done(self, event: Event, deed: AuditEvent, outcome: str) -> None:
-        """What an operator did. It is never folded."""
+        """Record an operator action. These are never aggregated."""
         self._line(event, deed, outcome, 1)
 
     def close(self) -> None:
-        """Write what is counted so far."""
+        """Write out the pending aggregated events."""
         for kind, folded in self._folded.items():
             folded.timer.cancel()
             if folded.count:
@@ -126,7 +128,9 @@ class AuditLog:
 def format_audit_line(
     time: str, event: str, deed: AuditEvent | None, outcome: str, count: int
 ) -> bytes:
-    """A line of the file. It is plain ASCII, so nothing in it can forge another."""
+    """Format a line of the log. It is plain ASCII with escapes, so no field can forge another
+    line.
+    """
     facts = {**(deed._asdict() if deed is not None else {}), "outcome": outcome}
     texts = {name: one_line(text, TEXT_CHARACTERS_MAX) for name, text in facts.items()}
     return json.dumps({"time": time, "event": event, **texts, "count": count}).encode() + b"\n"

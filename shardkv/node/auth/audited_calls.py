@@ -1,7 +1,7 @@
-"""Tells the audit what comes by our own protocol: logins, refusals, changes and backups.
+"""Auditing of the native RPC protocol: logins, rejections, changes and backups.
 
-It stands around the judge of a port, and decides nothing. A change is written down by the node that
-carries it out, so the audit of a cluster is that of all its nodes.
+`AuditedCalls` wraps a port's authorizer and makes no decisions itself. A change is logged by the
+node that executes it, so a cluster's audit trail is the union of its nodes' logs.
 """
 
 from collections.abc import Iterator, Mapping
@@ -30,12 +30,14 @@ from shardkv.protocol import backup as backups
 from shardkv.util.text import quoted, shown
 
 NODE: Final = "node "
-"""Before the name of who has proved to be a node. No user's name has a space."""
+"""Prefix of the name of a caller that authenticated as a node. User names contain no spaces."""
 _FIELDS_LEFT_OUT: Final = ("boot", "uuid")
 
 
 class AuditedCalls:
-    """A `labrpc.grpc.authorization.Authorizer` that judges as `callers` does."""
+    """A `labrpc.grpc.authorization.Authorizer` that delegates to `callers` and audits the
+    results.
+    """
 
     def __init__(self, callers: RpcAuthorizer, keeper: Authenticator, door: Door) -> None:
         self._callers, self._keeper, self._door = callers, keeper, door
@@ -68,12 +70,12 @@ class AuditedCalls:
         self._keeper.audit.refusal(self._audit_event(partner, "kv"), str(error))
 
     def _audit_event(self, partner: PeerInfo, what: str) -> AuditEvent:
-        # gRPC names it `ipv4:10.0.0.7:51234`, or `ipv6:%5B::1%5D:51234`.
+        # gRPC formats the address as `ipv4:10.0.0.7:51234` or `ipv6:%5B::1%5D:51234`.
         host = unquote(partner.address).partition(":")[2].rpartition(":")[0].strip("[]")
         return AuditEvent(self._name(partner), host, self._door, what)
 
     def _name(self, partner: PeerInfo) -> str:
-        """Who the partner says that it is, if there is such a user."""
+        """Return the name that the caller claims, provided that such a user exists."""
         if self._callers.is_node(partner):
             return NODE + shown(partner.sender)
         if not self._keeper.is_heard:
@@ -82,21 +84,21 @@ class AuditedCalls:
         if not partner.credential.startswith(TOKEN_SCHEME):
             return (users.named(partner.names) or users.table.anybody).name
         token = read_token(partner.credential[1:].decode(errors="replace"))
-        if users.is_open:  # a wrong secret is let in here, but not under the name that it claims
+        if users.is_open:  # a wrong secret is admitted, but not under the name that it claims
             return ((token and users.shown(token)) or users.table.anybody).name
         return self._keeper.known_name(token.name) if token is not None else ""
 
 
 def _note_refusal(keeper: Authenticator, deed: AuditEvent, refused: Refused) -> None:
-    if refused.code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):  # all others mean "later"
+    if refused.code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):  # other codes are transient
         keeper.audit.refusal(deed, refused.message)
 
 
 class _AuditedPeer:
-    """The calls of one partner. A call for keys costs a look into a set, whatever it holds.
+    """Audits the calls of one connection. A key operation costs one set lookup, whatever its size.
 
     Args:
-        judged: What judges them; None: all may be asked.
+        judged: Authorizes the calls. If None, all calls are allowed.
     """
 
     def __init__(self, judged: Caller | None, keeper: Authenticator, deed: AuditEvent) -> None:
@@ -120,7 +122,7 @@ class _AuditedPeer:
 
     async def _noted(self, method: str, usual: CallHandler, body: bytes) -> bytes:
         before = self._keeper.users.table if self._keeper.is_heard else OPEN
-        outcome: str | None = "unknown"  # if the node stops meanwhile
+        outcome: str | None = "unknown"  # in case the node stops during the call
         try:
             answer = await usual(body)
             outcome = _outcome(answer) if method == ctrl.CHANGE else OK
@@ -137,7 +139,9 @@ class _AuditedPeer:
 
 
 def _outcome(answer: bytes) -> str | None:
-    """What the controller made of a command; None: nothing, and another node is asked next."""
+    """Return the outcome of a controller command, or None if it did not run and will be retried
+    elsewhere.
+    """
     reply = ctrl.decode_reply(answer)
     if reply.status is ctrl.Status.OK:
         return str(error_of(commands.decode_answer(reply.payload)) or OK)
@@ -145,10 +149,10 @@ def _outcome(answer: bytes) -> str | None:
 
 
 def describe_call(method: str, body: bytes, before: UserTable) -> str:
-    """What a call of `AUDITED` asks for; empty: what nodes do all day, or what cannot be read.
+    """Describe a call in `AUDITED`. Return "" for routine node traffic and undecodable requests.
 
     Args:
-        before: The users until now.
+        before: The user table before the call.
     """
     try:
         if (request := RPCS[method].request) is not None:
@@ -156,7 +160,7 @@ def describe_call(method: str, body: bytes, before: UserTable) -> str:
         command = commands.decode_command(body)
         return _change(command.change, before) if isinstance(command, commands.Request) else ""
     except (admin.BadAdmin, BadConfig, StopReplica):
-        return ""  # it was refused for that
+        return ""  # the call was rejected as malformed
 
 
 def _change(change: commands.Change, before: UserTable) -> str:
@@ -164,11 +168,11 @@ def _change(change: commands.Change, before: UserTable) -> str:
         case commands.RegisterNode(node, addresses):
             return f"register node {node} at {addresses.client}"
         case commands.UpdateMembers():
-            return ""  # it follows from a change of members
+            return ""  # a consequence of a membership change
         case commands.SetAccess(_, table):
             try:
                 after = decode_table(table)
-            except InvalidArgument:  # the controller does not look into it
+            except InvalidArgument:  # the controller does not validate the table
                 return "users: unreadable table"
             return "users: " + ("; ".join(_differences(before, after)) or "no change")
         case commands.Join(groups):
@@ -199,7 +203,7 @@ def _fields(question: Any) -> str:
 
 
 def _differences(before: UserTable, after: UserTable) -> Iterator[str]:
-    """In words, without any digest."""
+    """Describe the differences between two user tables, without including any digest."""
     former = {user.name: user for user in before.users}
     for user in after.users:
         old = former.pop(user.name, None)

@@ -1,4 +1,4 @@
-"""Says who comes to this node, whichever door is taken, by the newest table of users heard here."""
+"""Authentication for all endpoints of a node, based on the latest user table received."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
@@ -10,7 +10,7 @@ from shardkv.node.auth.audit import AuditEvent, AuditLog, Door
 from shardkv.protocol.access import CALLERS_MAX, ConnectedClient
 
 REMEMBERED_SECONDS: Final = 120.0
-"""Longer than most monitors pause between two requests."""
+"""How long an anonymous caller is remembered. It exceeds the polling interval of most monitors."""
 
 
 class _CallerActivity(NamedTuple):
@@ -20,11 +20,14 @@ class _CallerActivity(NamedTuple):
 
 
 class AnonymousCallers:
-    """Who was served lately over HTTP or typed gRPC without showing anything. Such callers hold no
-    connection that `shardkv access who` could show, and `access on` would refuse them."""
+    """Recent HTTP and typed gRPC callers that presented no credentials.
+
+    They hold no connection that `shardkv access who` could list, but `access on` would lock them
+    out.
+    """
 
     def __init__(self) -> None:
-        self._visits: dict[tuple[str, Door], _CallerActivity] = {}  # the latest comes last
+        self._visits: dict[tuple[str, Door], _CallerActivity] = {}  # most recent last
 
     def note(self, deed: AuditEvent, now: float) -> None:
         before = self._visits.pop((deed.address, deed.door), None)
@@ -34,7 +37,7 @@ class AnonymousCallers:
             del self._visits[next(iter(self._visits))]
 
     def lately(self, now: float) -> list[ConnectedClient]:
-        """One for each address and door, with what it asked for last."""
+        """Return one entry per address and endpoint, with its most recent request."""
         return [
             ConnectedClient(ANYBODY, address, f"{door}: {visits.what}", int(now - visits.first), 0)
             for (address, door), visits in self._visits.items()
@@ -43,12 +46,12 @@ class AnonymousCallers:
 
 
 class Authenticator:
-    """One for all doors of a node.
+    """Maps credentials to users. One instance is shared by all endpoints of a node.
 
     Args:
-        users: As this node knew them last; None: it has yet to hear who may do what.
-        ask: Asks the controller for the newest table, and hands it to `replace`. Returns without an
-            error if the controller is silent.
+        users: The last known user table, or None if the node has not received one.
+        ask: Fetches the latest table from the controller and passes it to `replace`. It returns
+            normally if the controller is unavailable.
         founding: See `is_bootstrapping`.
     """
 
@@ -56,57 +59,68 @@ class Authenticator:
         self, users: UserIndex | None, ask: Callable[[], Awaitable[None]], *, founding: bool = False
     ) -> None:
         self.current = users
-        """The table of users, or None until it is known. Every change replaces the object."""
+        """The user table, or None until it is known. Every change replaces the object."""
         self._ask = ask
         self._founding = founding
-        self._is_due = False  # the founding has just ended, and the table is being asked for
+        self._is_due = False  # the bootstrap just ended, and the table is being fetched
         self.audit = AuditLog()
-        """Told by the doors who came. Until the node sets its own, refusals are only counted."""
+        """Receives the endpoints' audit events. Until the node sets its own, rejections are only
+        counted.
+        """
         self.nameless = AnonymousCallers()
         self._listeners: dict[object, Callable[[], None]] = {}
 
     @property
     def users(self) -> UserIndex:
-        """Raises Unavailable: nobody but nodes is let in until the table is heard."""
+        """The user table. Raises `Unavailable` until it is known; only nodes are admitted until
+        then.
+        """
         if self.current is None:
             raise Unavailable("this node has not received the user table from the controller yet")
         return self.current
 
     @property
     def is_heard(self) -> bool:
-        """Whether it is known who may do what."""
+        """Whether the user table is known."""
         return self.current is not None
 
     @property
     def is_bootstrapping(self) -> bool:
-        """Whether nothing needs protecting here: the node is new, and has heard of no configuration
-        yet. Whoever founds the cluster need not show anything then."""
+        """Whether the node is new and has seen no configuration, so that it has nothing to protect.
+
+        The process that bootstraps the cluster needs no credentials during this time.
+        """
         return self._founding and self.current is None
 
     @property
     def has_users(self) -> bool:
-        """Whether the cluster has a table of users, or may have one."""
+        """Whether the cluster has, or may have, a user table."""
         return not self.is_bootstrapping and (self.current is None or self.current.version > 0)
 
     def known_name(self, name: str) -> str:
-        """`name` if a user has it, else "": any other may be a secret in the wrong place."""
+        """Return `name` if such a user exists, otherwise "": an unknown name may be a mistyped
+        secret.
+        """
         return name if self.current is not None and self.current.called(name) else ""
 
     def end_bootstrap(self) -> None:
-        """There is a configuration."""
+        """Leave the bootstrap state, because a configuration now exists."""
         was_founding, self._founding = self.is_bootstrapping, False
         if was_founding:
             self._is_due = True
             self._tell()
 
     def close(self) -> None:
-        """Let nobody but nodes in, until `replace`."""
+        """Admit only nodes until the next `replace`."""
         self.current = None
         self._tell()
 
     def replace(self, users: UserIndex) -> None:
-        """From here on these hold, for whoever is connected, too: all within this turn of the loop,
-        so that no door judges by another table than the next one."""
+        """Switch to a new user table, including for existing connections.
+
+        All listeners run within this event loop iteration, so no two endpoints ever use different
+        tables.
+        """
         self.current, self._is_due = users, False
         self._tell()
 
@@ -115,7 +129,7 @@ class Authenticator:
             changed()
 
     def listen(self, changed: Callable[[], None]) -> Callable[[], None]:
-        """Call `changed` whenever the users have; what is returned ends that."""
+        """Call `changed` whenever the user table changes. Return a function that unsubscribes."""
         place = object()
         self._listeners[place] = changed
 
@@ -125,30 +139,31 @@ class Authenticator:
         return end
 
     async def who(self, shown: Credential | None, certificate: Sequence[str] = ()) -> User:
-        """Who shows this.
+        """Return the user that a credential or certificate authenticates.
 
-        A secret decides alone: a wrong one is refused even beside a good certificate. While the
-        cluster is open it is passed over, so that programs have their tokens before they are asked.
+        A credential takes precedence, so a wrong one is rejected even with a valid certificate.
+        While authentication is not enforced, a wrong credential is ignored, so that programs can be
+        given their tokens before these are required.
 
         Args:
-            shown: What came with the request or connection, if anything did.
-            certificate: The names in the partner's certificate.
+            shown: The credential sent with the request or connection, if any.
+            certificate: The names in the client's certificate.
 
         Raises:
-            WrongLogin: nobody has this name and secret.
-            Unavailable: the table was not heard yet.
+            WrongLogin: No user has this name and secret.
+            Unavailable: The user table has not been received yet.
         """
-        if self._is_due:  # or the first request to a new cluster might be refused
+        if self._is_due:  # otherwise the first request to a new cluster might be rejected
             await self._ask()
             self._is_due = False
         try:
             return self.known(shown, certificate)
-        except WrongLogin:  # the user may be so new that only the controller knows of it
+        except WrongLogin:  # the user may be so new that only the controller knows it
             await self._ask()
             return self.known(shown, certificate)
 
     def known(self, shown: Credential | None, certificate: Sequence[str] = ()) -> User:
-        """As `who`, by the users that are known here already."""
+        """Like `who`, but use only the local user table."""
         users = self.users
         if shown is None:
             return users.named(certificate) or users.table.anybody

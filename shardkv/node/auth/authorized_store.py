@@ -1,9 +1,9 @@
-"""The store as a user sees it who may not do everything.
+"""A clerk wrapper that enforces the key permissions of a restricted user.
 
-HTTP and typed gRPC act through the node's own clerk, which may do everything. So what serves a
-limited user never has that clerk, but `AuthorizedClerk`: there each of a clerk's methods stands
-with the keys that it touches. One that somebody adds to the clerk is not there until its line is
-written.
+HTTP and typed gRPC use the node's own clerk, which has full access. Code that serves a restricted
+user never gets that clerk, only an `AuthorizedClerk`, which declares the keys and permission for
+each method. The wrapper denies by default: a method added to `Clerk` is unavailable until it is
+declared here.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -42,7 +42,7 @@ def _of_key(
 ) -> Callable[
     [Callable[Concatenate[Clerk, Key, P], T]], Callable[Concatenate["AuthorizedClerk", Key, P], T]
 ]:
-    """Makes a clerk's method, whose first argument is a key, one that needs a right to that."""
+    """Wrap a `Clerk` method so that it requires permission `need` on its first argument, a key."""
 
     def guarding(
         method: Callable[Concatenate[Clerk, Key, P], T],
@@ -59,14 +59,14 @@ def _of_key(
 
 
 class AuthorizedClerk:
-    """A clerk for one request of a limited user.
+    """A clerk for one request of a restricted user.
 
-    Each method raises NotAllowed before anything is looked at or done, if the user lacks a right to
-    one of its keys.
+    Each method raises `NotAllowed`, before reading or writing anything, if the user lacks a
+    permission for one of its keys.
 
     Args:
-        clerk: May do everything.
-        reach: What the user may do now. Whoever hands in a newer one calls `still`.
+        clerk: A clerk with full access.
+        reach: The user's current permissions. Call `still` after replacing them.
     """
 
     def __init__(self, clerk: Clerk, reach: KeyPermissions) -> None:
@@ -75,11 +75,11 @@ class AuthorizedClerk:
         self._lasting: dict[tuple[RequiredPermission, bytes], None] = {}
 
     def expect(self, need: RequiredPermission, key: bytes | str, *, lasting: bool = False) -> None:
-        """Raise NotAllowed if the user lacks a right.
+        """Raise `NotAllowed` if the user lacks permission `need` on `key`.
 
         Args:
-            lasting: The write goes on for a while, so the right will be asked for again. That to
-                read always is: any read may wait.
+            lasting: Whether this is a long-running write, whose permission `still` must check
+                again. Read permissions are always checked again, because any read may wait.
         """
         name = key if type(key) is bytes else octets(key, "key")
         require_permission(self.reach, need, name)
@@ -87,7 +87,7 @@ class AuthorizedClerk:
             self._lasting[need, name] = None
 
     def still(self) -> None:
-        """Raise NotAllowed if the user may no longer do what goes on."""
+        """Raise `NotAllowed` if the user has lost a permission that an ongoing operation needs."""
         for need, name in self._lasting:
             require_permission(self.reach, need, name)
 
@@ -104,7 +104,7 @@ class AuthorizedClerk:
     write_or_keep = _of_key(KEEP)(Clerk.write_or_keep)
     copies = _of_key(READ)(Clerk.copies)
     with_copies = _of_key(LIST)(Clerk.with_copies)
-    merge = _of_key(KEEP)(Clerk.merge)  # it takes no copies but the key's own
+    merge = _of_key(KEEP)(Clerk.merge)  # it accepts only siblings of this key
 
     async def renew(
         self, keys: Mapping[bytes, Version], *, timeout: float | None = None
@@ -169,7 +169,9 @@ class AuthorizedClerk:
         return AuthorizedFiles(self, self.clerk.files)
 
     def session(self, token: str | None = None) -> ReadSession:
-        """It needs no right of its own: its token says which versions were seen, and of no key."""
+        """Return a read session. Its token reveals versions but no keys, so it needs no
+        permission.
+        """
         return self.clerk.session(token)
 
     def _authorize_all(self, need: RequiredPermission, keys: Iterable[bytes | str]) -> None:
@@ -178,12 +180,15 @@ class AuthorizedClerk:
 
 
 Store = Clerk | AuthorizedClerk
-"""What serves a request: the node's own clerk for who may do everything, else a guarded one."""
+"""The client that serves a request: the node's own clerk for full access, otherwise a wrapper."""
 
 
 class AuthorizedFiles:
-    """The files that a user may read and write. Their chunks have keys of their own, which the node
-    reads and writes for the user."""
+    """File access for a restricted user.
+
+    Permissions apply to the file's name. The node reads and writes the chunk keys on the user's
+    behalf.
+    """
 
     def __init__(self, store: AuthorizedClerk, files: Files) -> None:
         self._store, self._files = store, files
@@ -207,9 +212,12 @@ class AuthorizedFiles:
         return Opening(lambda: self._readable(opening)) if mode == "rb" else opening
 
     async def _readable(self, opening: Opening[FileReader]) -> FileReader:
-        """A user can put a head that names the chunks of another's file. So their record decides,
-        as in our own protocol (`shardkv/server/chunk_owners.py`)."""
-        reader = await opening  # it reads no chunk yet, so there is nothing to close
+        """Open a file for reading, and authorize it by the name in its record.
+
+        A user can write a file head that refers to the chunks of another user's file, so the head
+        cannot be trusted. The native protocol does the same (`shardkv/server/chunk_owners.py`).
+        """
+        reader = await opening  # no chunk is read yet, so there is nothing to close
         if ALL not in self._store.reach.reads:
             key = await reader.written_as()
             if key is None or not self._store.reach.may_read(key):

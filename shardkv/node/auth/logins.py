@@ -1,13 +1,13 @@
-"""Who shows a token or a password to HTTP, to typed gRPC or to the web page.
+"""Token and password authentication for HTTP, typed gRPC and the web UI.
 
-shardkv's own clients derive a token from a password. These clients send the password itself, so the
-node derives the token and throttles guessing (`passwords.py`). Tokens cannot be guessed, so they
-are never throttled.
+shardkv's own clients derive a token from a password. The clients of these endpoints send the
+password itself, so the node derives the token and throttles guessing (`passwords.py`). Tokens
+cannot be guessed, so they are never throttled.
 
 These clients send their credentials with every request, so a successful login is cached. The cache
 never changes an outcome, because it maintains these invariants:
 
-- An entry is valid only for the table of users that it was verified against.
+- An entry is valid only for the user table that it was verified against.
 - A cached password is not used while its source is throttled. Otherwise an attacker could keep
   guessing, and recognize the correct password by its success.
 - The cache holds keyed hashes of the credentials, not the credentials.
@@ -30,12 +30,12 @@ CACHED_MAX: Final = 4096
 
 
 class CredentialVerifier:
-    """One for all doors of a node.
+    """Verifies `Authorization` headers. One instance is shared by all endpoints of a node.
 
     Args:
-        aside: Runs long work in a thread.
-        now: Seconds that only go forward.
-        draw: Gives so many random bytes.
+        aside: Runs a slow function in a thread.
+        now: Returns monotonic time in seconds.
+        draw: Returns the given number of random bytes.
     """
 
     def __init__(
@@ -54,16 +54,17 @@ class CredentialVerifier:
     async def who(
         self, authorization: Sequence[bytes], address: str, certificate: Sequence[str] = ()
     ) -> User:
-        """Who sends these values of the header `Authorization`.
+        """Return the user that the `Authorization` header values authenticate.
+
+        This also raises the errors of `password`.
 
         Args:
-            address: Where the request comes from.
-            certificate: The names in the certificate that came with it.
+            address: The client's address.
+            certificate: The names in the client's certificate.
 
         Raises:
-            InvalidArgument: There are two of them: a proxy on the way may have looked at the other.
-            NotLoggedIn: It is of a kind that is not known here.
-            And what `password` raises.
+            InvalidArgument: There are several headers. A proxy might have checked a different one.
+            NotLoggedIn: The authentication scheme is not supported.
         """
         if not authorization:
             return await self.keeper.who(None, certificate)
@@ -99,20 +100,22 @@ class CredentialVerifier:
         raise NotLoggedIn
 
     async def token(self, text: str) -> User:
-        """Whose token this is. Raises WrongLogin, Unavailable."""
+        """Return the user that a token belongs to. Raise `WrongLogin` or `Unavailable` on
+        failure.
+        """
         credential = tokens.read_token(text)
         if credential is None:
             raise WrongLogin
         return await self.keeper.who(credential)
 
     async def password(self, name: str, secret: str, address: str) -> User:
-        """Whose name this is, with either of the user's secrets: a token, or a password.
+        """Return the user with this name if `secret` is their token or password.
 
         Raises:
-            WrongLogin: Nobody has this name and secret.
-            TooManyLogins: There were too many wrong ones before; this one was not looked at.
-            Overloaded: Too many passwords wait for their turn.
-            Unavailable: The users were not heard of yet.
+            WrongLogin: No user has this name and secret.
+            TooManyLogins: There were too many wrong passwords, so this one was not checked.
+            Overloaded: Too many passwords are waiting to be checked.
+            Unavailable: The user table has not been received yet.
         """
         try:
             return await self._either(name, secret, address)
@@ -132,7 +135,7 @@ class CredentialVerifier:
 
 
 def _basic(encoded: bytes) -> tuple[str, str]:
-    """Name and secret (RFC 7617). Raises WrongLogin."""
+    """Decode the name and secret of Basic authentication (RFC 7617), or raise `WrongLogin`."""
     try:
         name, colon, secret = b64decode(encoded, validate=True).decode().partition(":")
     except (binascii.Error, ValueError):

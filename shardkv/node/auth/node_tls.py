@@ -1,11 +1,11 @@
-"""TLS of a node: one set of certificates for its three ports, and who may speak at each.
+"""A node's TLS setup: one set of certificates for its three ports, and their client requirements.
 
-- *peers*: both ends always show certificates, and whoever connects must be a node
+- *Peer port*: mutual TLS is always required, and the connecting side must be a node
   (`peer_admission.py`).
-- *clients*: with `tls_client_auth` both ends show certificates here as well, and any certificate of
-  the CA will do, but for what only nodes ask for.
-- *HTTP*: as clients; but what probes ask is answered without a certificate (`http/app.py`), and so
-  is who says in another way which user it is.
+- *Client port*: `tls_client_auth` requires mutual TLS here too. Any certificate from the CA is
+  accepted, except for the RPCs that only nodes may call.
+- *HTTP port*: like the client port, but health probes need no certificate (`http/app.py`), nor do
+  clients that authenticate in another way.
 """
 
 import logging
@@ -29,17 +29,17 @@ EXPIRY_WARNING_SECONDS: Final = 14 * DAY_SECONDS
 
 
 class NodeTls:
-    """The node's certificates, watched.
+    """The node's certificates, reloaded when their files change.
 
     Args:
-        files: Where they are.
-        ask_clients: Whether clients must show a certificate.
-        known: The nodes that there are; None: nobody may speak at the peers' port yet.
-        clock: Seconds that only go forward.
-        addresses: Where others connect to this node, by the name of the setting.
+        files: The paths of the certificate files.
+        ask_clients: Whether clients must present a certificate.
+        known: The known nodes. If None, the peer port admits no connections yet.
+        clock: Returns monotonic time in seconds.
+        addresses: The node's advertised addresses, each with the name of its setting.
 
     Raises:
-        ConfigError: a file cannot be read, or they do not fit together.
+        ConfigError: A file cannot be read, or the files do not match each other.
     """
 
     def __init__(
@@ -62,7 +62,9 @@ class NodeTls:
         self.peers = Tls(watched.current, True, self._admits, *common)
 
     def _judge(self) -> None:
-        """Look at the certificates in use as others will, and say what keeps them out."""
+        """Validate the current certificates as a peer would, and log what would make it reject
+        them.
+        """
         used = self._judged
         self._not_after = tls_contexts.not_after(used)
         flaws = []
@@ -83,7 +85,7 @@ class NodeTls:
             )
         for flaw in flaws:
             log.warning("TLS: %s", flaw)
-        # `warnings` tells of dates as they are then.
+        # `warnings` reports expiry itself, based on the time of the call.
         self._flaws = tuple(flaw for flaw in flaws if not flaw.endswith(EXPIRED))
 
     def _look(self) -> None:
@@ -93,13 +95,14 @@ class NodeTls:
             self._judge()
 
     def not_after(self) -> float:
-        """Until when the certificates in use are valid, in seconds since the epoch."""
+        """Return when the current certificates expire, in seconds since the epoch."""
         self._look()
         return self._not_after
 
     def warnings(self, now: float) -> tuple[str, ...]:
-        """What everybody who asks after the node's health must be told. `now`:
-        seconds since the epoch."""
+        """Return the certificate warnings for health reports. `now` is in seconds since the
+        epoch.
+        """
         self._look()
         found = list(self._flaws)
         left = self._not_after - now
@@ -114,13 +117,15 @@ class NodeTls:
         return tuple(found)
 
     def http(self) -> ssl.SSLContext:
-        """The context for the HTTP port."""
+        """Return the TLS context for the HTTP port."""
         return reloading_context(self._watched, ask=self._ask_clients, told=_LoggingSSLObject)
 
     def _port_context(self) -> ssl.SSLContext:
-        """The context for ports of direct connections. It asks for no certificate: the end that
-        dials has shown who it is over gRPC, and shows here a key that it was given there. The end
-        that dials tells of a handshake that fails."""
+        """Return the TLS context for direct connections, which requests no client certificate.
+
+        The dialer has already authenticated over gRPC, and presents a key that it received there.
+        The dialer also reports failed handshakes.
+        """
         return reloading_context(self._watched, ask=False)
 
     def _admits(self, sender: str, names: Sequence[str]) -> str | None:
@@ -132,8 +137,7 @@ class NodeTls:
 def reloading_context(
     watched: CertificateReloader, *, ask: bool, told: type[ssl.SSLObject] = ssl.SSLObject
 ) -> ssl.SSLContext:
-    """A context for a port, which begins each handshake with the
-    certificates of that moment."""
+    """Return a server context that uses the current certificates for each handshake."""
 
     def made() -> ssl.SSLContext:
         context = watched.port_context(ask=ask)
@@ -155,7 +159,7 @@ def reloading_context(
 
 
 def files_of(settings: NodeConfig) -> TlsFiles | None:
-    """Where a node's certificates are; None: it speaks no TLS."""
+    """Return the paths of a node's certificate files, or None if TLS is disabled."""
     if not settings.tls:
         return None
     assert settings.tls_ca is not None, "validated when the settings were loaded"
@@ -163,14 +167,16 @@ def files_of(settings: NodeConfig) -> TlsFiles | None:
 
 
 def addresses_of(settings: NodeConfig) -> tuple[tuple[str, str], ...]:
-    """Where others connect to a node, by the name of the setting."""
+    """Return a node's advertised addresses, each with the name of its setting."""
     return (("client", settings.client), ("peer", settings.peer), ("http", settings.http))
 
 
 class _ReloadingContext(ssl.SSLContext):
-    """Each connection begins in the context that `choose` returns. If it began in an older
-    one and changed over, it could resume a session of that one, with a certificate that is
-    trusted no longer."""
+    """A context that starts each connection in the context returned by `choose`.
+
+    A connection that started in an older context and then switched could resume one of that
+    context's sessions, with a certificate that is no longer trusted.
+    """
 
     choose: Callable[[], ssl.SSLContext]
 
@@ -179,7 +185,7 @@ class _ReloadingContext(ssl.SSLContext):
 
 
 class _LoggingSSLObject(ssl.SSLObject):
-    """Logs why a handshake failed, once for each connection: asyncio ends it without a word."""
+    """Logs the reason for a failed handshake once per connection, which asyncio does not do."""
 
     def do_handshake(self) -> None:
         try:
@@ -200,15 +206,14 @@ def _said(error: ssl.SSLError) -> str:
 
 
 def peer_certificate_names(transport: Any) -> tuple[str, ...]:
-    """The names in the certificate that came with a connection; none if none came."""
+    """Return the names in a connection's client certificate, or () if there is none."""
     connection = transport.get_extra_info("ssl_object")
     shown = None if connection is None else connection.getpeercert()
     return tuple(name for _, name in shown.get("subjectAltName", ())) if shown else ()
 
 
 def has_certificate(transport: Any) -> bool:
-    """Whether a connection may do everything: it has shown a certificate, or the
-    port asks for none."""
+    """Return whether a connection presented a certificate, or its port does not request one."""
     connection = transport.get_extra_info("ssl_object")
     if connection is None or connection.context.verify_mode == ssl.CERT_NONE:
         return True

@@ -1,11 +1,12 @@
-"""Keeps nodes of protocol version 1 out of a cluster that has users.
+"""Rejects nodes of protocol version 1 in a cluster that has users.
 
-Such a node knows no users. It would serve everybody at its own ports, and stop as a replica of the
-controller. Its certificate would let it in all the same, so it is told by its version.
+Such a node does not support authentication. It would serve any client on its own ports, and its
+controller replica would stop. Its certificate would still be accepted, so it is identified by its
+protocol version.
 
-Clients of that version go on working, also with the certificate of a node. They are told from nodes
-by what they call themselves. That guards against a slip, such as an old image: whoever has a node's
-certificate rules the cluster anyway.
+Clients of that version keep working, even with a node's certificate. They are distinguished from
+nodes by the sender name that they report. This guards against mistakes such as deploying an old
+image, not against attacks: the holder of a node certificate controls the cluster anyway.
 """
 
 from collections.abc import Mapping
@@ -18,15 +19,17 @@ from shardkv.node.auth.authenticator import Authenticator
 
 USERS_SINCE: Final = 2
 OLDER_CLIENTS: Final = frozenset(("clerk", "backup", "ctl", "lock", "recover", "status", "top"))
-"""What clients and commands called themselves up to 0.2.0. `init` and `up` make nodes."""
+"""The sender names of clients and commands up to 0.2.0, except `init` and `up`, which create
+nodes.
+"""
 
 
 class OldNodeFilter:
-    """The judge of one port, around the one that judges all others.
+    """An authorizer that rejects old nodes and delegates all other decisions.
 
     Args:
-        inner: None: the others may do everything.
-        only_nodes: Whether whoever comes to this port speaks as a node.
+        inner: The authorizer for all other callers. If None, they have full access.
+        only_nodes: Whether every caller on this port acts as a node.
     """
 
     def __init__(

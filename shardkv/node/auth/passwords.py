@@ -166,7 +166,7 @@ class PasswordChecker:
                 raise Overloaded(f"{WAITING_MAX} passwords are already waiting to be checked")
             work = self._hashing[tag] = asyncio.create_task(self._hash(tag, name, password, salt))
             work.add_done_callback(partial(self._hash_done, tag))
-        # Without the shield, a client that disconnects would let the next hash start at once.
+        # Without the shield, a disconnecting client would let the next hash start immediately.
         return await asyncio.shield(work)
 
     async def _hash(self, tag: bytes, name: str, password: str, salt: bytes) -> Credential:
@@ -182,7 +182,7 @@ class PasswordChecker:
 
 
 class GuessCounters:
-    """A leaky bucket of guesses for each source (pure)."""
+    """A leaky bucket of guesses for each source."""
 
     def __init__(self) -> None:
         self._empty_at: dict[Source, float] = {}
@@ -204,7 +204,7 @@ class GuessCounters:
         empty_at[source] = max(empty_at.get(source, now), now) + GUESS_SECONDS
 
     def refund(self, source: Source) -> None:
-        """Take back one guess."""
+        """Refund one guess."""
         if source in self._empty_at:
             self._empty_at[source] -= GUESS_SECONDS
 

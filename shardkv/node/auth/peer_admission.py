@@ -1,45 +1,48 @@
-"""Who may speak as a node: the rule, and why no node that belongs here is kept out by it.
+"""Peer admission: which certificates may act as a node, and why legitimate nodes are admitted.
 
-Clients and nodes have certificates of the same CA. So a certificate alone does not make its holder
-a node, and what a partner says about itself decides nothing.
+Clients and nodes have certificates from the same CA. A certificate alone therefore does not make
+its holder a node, and the name that a peer claims is not trusted.
 
-*The rule.* Somebody speaks as node `n` if `n` is known here, and the certificate names `n`: its id,
-or a host where it is known to be. It then speaks for `n` alone, in each frame and message
-(`Host.receive`). Known are
+**Rule.** A peer may act as node `n` if `n` is known here and the certificate names `n`'s ID or one
+of its known hosts. The peer may then act only as `n`, in every frame and message (`Host.receive`).
+The known nodes are:
 
-1. the nodes that are registered with the controller, as this node heard last, in this life or an
-   earlier one (`KnownNodes.remember`);
+1. the nodes registered with the controller, as last reported to this node, even before a restart
+   (`KnownNodes.remember`);
 2. the members of the groups that have a replica here;
-3. who answers at the addresses that an operator wrote into this node's `seeds` (`rediscovery.py`),
-   with a certificate for that very host;
+3. the nodes that respond at this node's configured `seeds` (`rediscovery.py`) with a certificate
+   for that host;
 4. this node itself.
 
-This is asked at the peers' port, and at the clients' port of what only nodes do there: to copy a
-shard, to say who the members of a group are, and to register (`NodeGuard`).
+The rule is enforced on the peer port. It is also enforced on the client port for the RPCs that only
+nodes call: transferring a shard, reporting a group's members, and registering (`NodeGuard`).
 
-*How a node becomes known.* It registers itself through the clients' port. Its certificate must name
-its id, or a host of the addresses that it registers. Whoever has a certificate may do that, as such
-a one may do everything at that port. But it is a change that the controller's log keeps and that
-`shardkv status` shows. Without it nobody speaks Raft.
+**Registration.** A node becomes known by registering through the client port. Its certificate must
+name its ID or the host of an address that it registers. Any certificate holder may register, since
+that port gives such a holder full access anyway. However, the registration is recorded in the
+controller's log and shown by `shardkv status`, and no peer can send Raft messages without it.
+Legitimate nodes are admitted in each of these cases:
 
-- *A cluster is founded, or restored*: the controller's group has one voter at first. It needs
-  nobody else to lead, so all nodes register with it before the groups grow.
-- *A node joins* (`init --join`, `auto` with seeds): it registers as soon as it has found the
-  controller, and gets replicas only after that. Those who speak to these replicas are members of
-  their groups, and registered. The newcomer hears of them by the same call.
-- *A node has a new address*: its certificate names its id, or it registers the new address first.
-  Where the certificate names neither the id nor the old address, that is refused as long as the
-  node answers at the old one: somebody else wants its name.
-- *Most nodes have new addresses at once*, so that the controller cannot lead until they speak: they
-  are found by the `seeds`, which the operator had to write anew.
-- *Nodes of an older version* register in the same way. They let in more than this one does.
-- *One certificate for all nodes*, such as one with a wildcard for all pods: it covers each host.
+- *A cluster is bootstrapped or restored.* The controller group starts with one voter, which needs
+  no peers to become the leader. All nodes therefore register before the groups grow.
+- *A node joins* (`init --join`, or `auto` with seeds). It registers as soon as it finds the
+  controller, and gets replicas only after that. The peers of those replicas are group members and
+  already registered, and the new node learns about them from the same call.
+- *A node changes its address.* Either its certificate names its ID, or it registers the new address
+  first. If the certificate names neither the ID nor the old address, the registration is rejected
+  as long as a node responds at the old address, because the caller is then trying to take over that
+  node's name.
+- *Most nodes change their addresses at once*, so that the controller cannot elect a leader until
+  they connect. They find each other through `seeds`, which the operator had to update.
+- *Nodes run an older version.* They register in the same way, and their own admission is less
+  strict.
+- *All nodes share one certificate*, such as a wildcard for all pods. It covers every host.
 
-*While the controller is silent* nobody can register, and a group may need the vote of this node for
-a member that came while this one was away. So then a name that nobody here knows is let in too, if
-the certificate covers the host of a node that is known: its holder could speak as that node anyway,
-and an unknown name is that of no other node. Where each node has a certificate of its own, the
-operator adds such a member to the `seeds`; the refusal says so.
+**While the controller is unavailable**, no node can register, yet a group may need this node's vote
+for a member that joined while this node was down. An unknown name is then also admitted if the
+certificate covers the host of a known node. Its holder could act as that node anyway, and an
+unknown name impersonates no other node. If each node has its own certificate, the operator must add
+such a member to `seeds`, as the error message explains.
 """
 
 import logging
@@ -69,14 +72,14 @@ REGISTERING_SECONDS: Final = 3.0
 
 
 class KnownNodes:
-    """Which nodes there are, as far as this one knows, and their addresses.
+    """The nodes that this node knows, and their addresses.
 
     Args:
-        node: This node.
-        addresses: Its own.
-        file: Where to keep what the controller said last; it may be lost.
-        members: Gives the addresses under which this node's groups have a node as a member.
-        clock: Seconds that only go forward.
+        node: This node's name.
+        addresses: This node's addresses.
+        file: Caches the controller's last list of nodes. Losing it is harmless.
+        members: Returns a node's addresses in the memberships of the local groups.
+        clock: Returns monotonic time in seconds.
     """
 
     def __init__(
@@ -93,12 +96,12 @@ class KnownNodes:
         self._met: dict[str, tuple[str, ...]] = {}
         self.controller_answers: Callable[[], bool] = lambda: False
         self.answers: Callable[[str], bool] = lambda _: False
-        """Whether a node answers where it is registered, as far as this one has looked."""
+        """Returns whether a node was last seen responding at its registered address."""
         self._clock, self._began = clock, clock()
-        self._heard_first: float | None = None  # when the controller's first answer came
+        self._heard_first: float | None = None  # time of the controller's first response
 
     def remember(self, registered: Iterable[tuple[str, Iterable[str]]]) -> None:
-        """Take what the controller says, and keep it for the next life."""
+        """Adopt the controller's list of nodes, and persist it across restarts."""
         if self._heard_first is None:
             self._heard_first = self._clock()
         found = {node: tuple(filter(None, addresses)) for node, addresses in registered}
@@ -112,24 +115,26 @@ class KnownNodes:
             log.warning("failed to write %s: %s", self._file, error)
 
     def is_new(self) -> bool:
-        """Whether this node has just started, and may know nobody yet: its groups are not loaded,
-        or the cluster is being founded, and nodes register one after the other."""
+        """Return whether this node started so recently that it may not know its peers yet.
+
+        Its groups may not be loaded, or nodes may still be registering during a bootstrap.
+        """
         if self._heard_first is None:
             return self._clock() - self._began < NEW_SECONDS
         return self._clock() - self._heard_first < REGISTERING_SECONDS
 
     def meet(self, node: str, seed: str) -> None:
-        """A node has answered at an address that this node's settings name."""
+        """Record that a node responded at one of the configured seeds."""
         self._met[node] = (seed,)
 
     def hosts(self, node: str) -> list[str]:
-        """Where a node is known to be; none: nobody here knows it."""
+        """Return the known hosts of a node, or [] if the node is unknown."""
         sources = (self._own, self._registered, self._met)
         addresses = [address for source in sources for address in source.get(node, ())]
         return _hosts((*addresses, *self._members(node)))
 
     def all_hosts(self) -> list[str]:
-        """Where nodes are known to be."""
+        """Return the hosts of all known nodes."""
         sources = (self._own, self._registered, self._met)
         return _hosts(address for source in sources for all in source.values() for address in all)
 
@@ -150,7 +155,7 @@ def _read(file: Path) -> dict[str, tuple[str, ...]]:
 
 
 def rejection_reason(sender: str, names: Sequence[str], known: KnownNodes) -> str | None:
-    """Why a partner with a certificate for `names` may not speak as node `sender`; None: it may."""
+    """Return why a certificate for `names` may not act as node `sender`, or None if it may."""
     hosts = known.hosts(sender)
     if not hosts and not known.controller_answers():
         places = known.all_hosts()
@@ -162,11 +167,11 @@ def rejection_reason(sender: str, names: Sequence[str], known: KnownNodes) -> st
 
 
 def name_mismatch(sender: str, names: Sequence[str], hosts: Sequence[str]) -> str | None:
-    """Why a certificate is not that of node `sender`; None: it is. Pure.
+    """Return why a certificate does not belong to node `sender`, or None if it does.
 
     Args:
-        names: The certificate's subject alternative names; one may begin with `*.`, for one label.
-        hosts: The hosts under which the node is known; none: it is no node, whatever it is called.
+        names: The certificate's subject alternative names. A leading `*.` matches one label.
+        hosts: The node's known hosts. If empty, the sender is not a node, whatever its name.
     """
     if not hosts:
         return (
@@ -182,8 +187,11 @@ def name_mismatch(sender: str, names: Sequence[str], hosts: Sequence[str]) -> st
 
 
 def is_node(sender: str, names: Sequence[str], known: KnownNodes) -> bool:
-    """Whether a certificate is that of a node, whoever shows it: it names the sender, and that is a
-    node; or it covers the host of one, as a certificate for all nodes does."""
+    """Return whether a certificate belongs to a node.
+
+    It does if it names the sender and the sender is a node, or if it covers any node's host, as a
+    certificate shared by all nodes does.
+    """
     places = known.all_hosts()
     if any(covers(name, host) for name in names for host in places):
         return True
@@ -191,7 +199,7 @@ def is_node(sender: str, names: Sequence[str], known: KnownNodes) -> bool:
 
 
 class NodeGuard:
-    """Judges the calls of one partner at the clients' port: what only nodes do, only nodes may."""
+    """Restricts node-only RPCs on the client port to nodes. Each connection has one instance."""
 
     def __init__(self, sender: str, names: Sequence[str], known: KnownNodes) -> None:
         self._sender, self._names, self._known = sender, names, known
@@ -207,7 +215,7 @@ class NodeGuard:
         return answer
 
     def __call__(self, method: str, body: bytes) -> str | None:
-        """Why the partner may not ask for this; None: it may."""
+        """Return why the caller may not make this call, or None if it may."""
         if method in NODES_ONLY:
             return rejection_reason(self._sender, self._names, self._known)
         return self._change(body) if method == ctrl.CHANGE else None
@@ -216,7 +224,7 @@ class NodeGuard:
         try:
             command = decode_command(body)
         except (BadConfig, StopReplica):
-            return None  # the controller says what is wrong with it
+            return None  # the controller reports the error
         match command:
             case Request(change=RegisterNode(node, addresses)):
                 if node != self._sender:
@@ -230,7 +238,7 @@ class NodeGuard:
         return None
 
     def _registration(self, node: str, hosts: Sequence[str]) -> str | None:
-        """Why the node may not register for these hosts; None: it may."""
+        """Return why the node may not register these hosts, or None if it may."""
         if reason := name_mismatch(node, self._names, hosts):
             return reason
         before = self._known.hosts(node)

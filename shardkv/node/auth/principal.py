@@ -1,4 +1,4 @@
-"""Whoever has asked for something over HTTP or typed gRPC, judged again when the users change."""
+"""The caller of an HTTP or typed gRPC request, authorized again when the user table changes."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -19,17 +19,18 @@ _FOUNDING: Final = UserIndex(0, OPEN)
 
 
 class Principal:
-    """Who asks for one thing, and what serves it.
+    """The caller of one request, and the client that serves it.
 
-    What takes long, such as a stream, calls `still` before each piece, and waits for one within
-    `waiting`. So who is removed hears no more and is told at once. Nobody else notices anything.
+    A long-running request, such as a stream, calls `still` before each message and waits for the
+    next one inside `waiting`. A removed user therefore receives no more data and gets an error
+    immediately, while other users are unaffected.
 
     Args:
-        rule: What the call needs.
-        who: Says who asks, by what came with the request. It is asked again when the users have
-            changed, and not at all while the cluster is open.
-        deed: Returns the audit record for a user name and an action. An empty action stands for
-            the request itself.
+        rule: The access rule of the call.
+        who: Authenticates the request's credentials. It is called again when the user table
+            changes, and is not called while authentication is not enforced.
+        deed: Returns the audit record for a user name and an action. An empty action stands for the
+            request itself.
     """
 
     __slots__ = ("_audit_event", "_clerk", "_judged", "_keeper", "_rule", "_who", "lasts", "user")
@@ -45,14 +46,19 @@ class Principal:
         self._judged: UserIndex | None = None
         self._clerk: Store | None = None
         self.lasts = False
-        """Whether what is asked for may go on for long. Then its keys are noted even of who may do
-        everything, to be judged if that changes. To be set before `store` is called."""
+        """Whether the request may be long-running. Set it before calling `store`.
+
+        If so, its keys are tracked even for a user with full access, in case that access is
+        revoked.
+        """
         self.user = NOBODY
-        """Who it is. For an open call nobody is asked, and it is who shows nothing."""
+        """The authenticated user. For a call that needs no authentication, it is the anonymous
+        user.
+        """
 
     @property
     def users(self) -> UserIndex | None:
-        """The present ones; None: they were not heard of yet."""
+        """The current user table, or None if it has not been received yet."""
         try:
             return self._present()
         except Unavailable:
@@ -60,16 +66,17 @@ class Principal:
 
     def _present(self) -> UserIndex:
         if self._keeper.is_bootstrapping and self._rule in (AccessRule.OPEN, AccessRule.USER):
-            return _FOUNDING  # how the node is may be looked at while there is no cluster yet
+            return _FOUNDING  # the node's status is public until the cluster exists
         return self._keeper.users
 
     async def still(self) -> None:
-        """Judge the visitor, if that was not done by the present users.
+        """Authorize the request, unless that was already done against the current user table.
+
+        This also raises the errors of `who`.
 
         Raises:
-            NotAllowed: this is not, or no longer, allowed.
-            Unavailable: the users were not heard of yet.
-            And what `who` raises.
+            NotAllowed: The request is not allowed, or is no longer allowed.
+            Unavailable: The user table has not been received yet.
         """
         if self._rule is _OPEN:
             if self.users is not None:
@@ -92,11 +99,11 @@ class Principal:
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
-        """Wait inside for as long as the visitor is allowed. It is judged before, afterwards, and
-        whenever the users change meanwhile. A generator must not yield inside.
+        """Run a block that is interrupted if the caller loses its permission.
 
-        Raises:
-            What `still` raises.
+        The request is authorized before and after the block, and whenever the user table changes in
+        between. This raises the same errors as `still`. A generator must not yield inside the
+        block.
         """
         await self.still()
         loop = asyncio.get_running_loop()
@@ -108,7 +115,7 @@ class Principal:
             except NotAllowed as refusal:
                 allowed.reschedule(loop.time())
                 return refusal
-            except ShardKVError:  # "later": nothing leaves until `still` has an answer
+            except ShardKVError:  # transient: nothing is sent until `still` succeeds
                 pass
             return None
 
@@ -139,20 +146,22 @@ class Principal:
 
     @property
     def deed(self) -> AuditEvent:
-        """What the audit says of this visit."""
+        """The audit record of this request."""
         return self._audit_event(self.user.name, "")
 
     def logged_in(self, user: User) -> None:
-        """Tell the audit that the visitor has proved to be this user."""
+        """Record in the audit log that the caller authenticated as `user`."""
         self._keeper.audit.login(self._audit_event(user.name, "login"))
 
     def failed(self, error: BaseException) -> None:
-        """Tell the audit of an error that ends the call, if it is a refusal."""
+        """Record the error that ended the call in the audit log, if it is an access rejection."""
         if isinstance(error, NotAllowed | TooManyLogins):
             self.audit.refused(self.deed, error)
 
     def store(self, clerk: Clerk) -> Store:
-        """What serves the visitor: the node's own clerk only if that may do everything."""
+        """Return the client for this request. Only an operator gets the node's unrestricted
+        clerk.
+        """
         if self._clerk is None:
             is_free = self.user.operates and not self.lasts
             self._clerk = clerk if is_free else AuthorizedClerk(clerk, self.user.reach)
@@ -160,4 +169,4 @@ class Principal:
 
 
 ClerkOf = Callable[[Principal], Store]
-"""Gives a visitor what serves it, or raises: the node is starting."""
+"""Returns the client for a principal, or raises while the node is starting."""

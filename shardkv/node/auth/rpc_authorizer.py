@@ -1,14 +1,14 @@
-"""Judges who calls this node by our own protocol: at the clients' port, and at the peers'.
+"""Authentication and authorization of the native RPC protocol on the client and peer ports.
 
-- *A node* may do everything. Its certificate says that it is one (`peer_admission.py`), or its
-  hello proves that it has the secret that the nodes share.
-- *A user* is known by a token or a certificate (`authenticator.py`). Operators may do everything,
-  too, but for what only nodes do.
-- *Everybody* may do everything while the cluster is open.
+- *A node* has full access. It authenticates with its certificate (`peer_admission.py`), or proves
+  in its handshake that it has the shared node secret.
+- *A user* authenticates with a token or a certificate (`authenticator.py`). Operators have full
+  access, except to node-only RPCs.
+- *Every caller* has full access while authentication is not enforced.
 
-For all of these no call is looked at, but for what certificates keep for nodes (`NodeGuard`). All
-others are `RestrictedCalls`: each method has a rule (`shardkv/access/rpc_table.py`), and keys are
-judged by `shardkv/server/authorization.py`.
+Calls with full access are not inspected, apart from the node-only RPCs that require a node
+certificate (`NodeGuard`). All other calls go through `RestrictedCalls`: each method has an access
+rule (`shardkv/access/rpc_table.py`), and `shardkv/server/authorization.py` authorizes the keys.
 """
 
 import asyncio
@@ -40,15 +40,16 @@ from shardkv.server.authorization import AuthorizingService, RestrictedCaller, f
 from shardkv.util.text import shown
 
 Keys = Callable[[], AuthorizingService | None]
-"""What serves calls with keys to limited users; None: the node is starting."""
+"""Returns the service for the key operations of restricted users, or None during startup."""
 
 
 class RestrictedCalls:
-    """The calls of a user who may not do everything, on one connection.
+    """Authorizes the calls of a restricted user on one connection.
 
     Args:
-        version: Of the protocol that the partner speaks.
-        tell: Is told of each single operation that is refused. A whole call raises `Refused`.
+        version: The client's protocol version.
+        tell: Called for each denied operation within a call. Denying a whole call raises `Refused`
+            instead.
     """
 
     def __init__(
@@ -56,7 +57,7 @@ class RestrictedCalls:
     ) -> None:
         self._user, self._version, self._keys = user, version, keys
         self._asker = None if ALL in user.writes else RestrictedCaller(user.reach, version, tell)
-        """None: no key needs to be looked at."""
+        """None if the user may write every key, so that no key needs to be checked."""
 
     def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
         rule = METHODS.get(method)
@@ -80,13 +81,13 @@ class RestrictedCalls:
 
 
 class RpcAuthorizer:
-    """The judge of one port.
+    """The authorizer of one port.
 
     Args:
-        cluster: Its id.
-        secret: What the nodes share; empty: this one has none.
-        known: The nodes that there are, where certificates say who connects; None: they do not.
-        only_nodes: Whether nobody else has any business at this port.
+        cluster: The cluster ID.
+        secret: The shared node secret, or empty if this node has none.
+        known: The known nodes if certificates identify the callers, otherwise None.
+        only_nodes: Whether only nodes may use this port.
     """
 
     def __init__(
@@ -104,12 +105,12 @@ class RpcAuthorizer:
         self._known, self._only_nodes, self._keys = known, only_nodes, keys
         self.listen = doorkeeper.listen
         self.denied: Callable[[PeerInfo, NotAllowed], None] = lambda *_: None
-        """Is told of each single operation that is refused within a call."""
+        """Called for each operation that is denied within a call."""
 
     def own(
         self, partner: PeerInfo, connected: authorization.Connected
     ) -> Mapping[str, CallHandler]:
-        """See `shardkv/protocol/access.py`."""
+        """Return the handlers for the connection-level RPCs in `shardkv/protocol/access.py`."""
 
         async def who(_: Nothing) -> Identity:
             try:
@@ -131,7 +132,7 @@ class RpcAuthorizer:
         is_node = self.is_node(partner)
         try:
             name = "" if is_node else self._user(partner).name
-        except (NotAllowed, Unavailable):  # it is being sent away
+        except (NotAllowed, Unavailable):  # its connection is being closed
             name = ANYBODY
         stays = is_node or name != ANYBODY
         return ConnectedClient(
@@ -144,7 +145,7 @@ class RpcAuthorizer:
     async def meet(self, partner: PeerInfo) -> None:
         shown = partner.credential.startswith(tokens.TOKEN_SCHEME)
         if self._only_nodes or not shown or self._doorkeeper.is_bootstrapping:
-            return  # nobody needs to be asked about this one
+            return  # no need to query the controller
         try:
             await self._doorkeeper.who(_shown(partner), partner.names)
         except (NotAllowed, Unavailable) as error:
@@ -161,7 +162,7 @@ class RpcAuthorizer:
                 self._reject_unauthenticated(partner)
                 return None
             if self._secret and partner.credential.startswith(tokens.NODE_SCHEME):
-                self._reject_unauthenticated(partner)  # it has another secret, and is told so
+                self._reject_unauthenticated(partner)  # report that its node secret is wrong
             user = self._user(partner)
             if user.operates or self._doorkeeper.users.is_open:
                 return guard
@@ -171,8 +172,10 @@ class RpcAuthorizer:
         return RestrictedCalls(user, partner.version, self._keys, partial(self.denied, partner))
 
     def _reject_unauthenticated(self, partner: PeerInfo) -> None:
-        """Somebody speaks as a node who has not shown to be one. Until the cluster has users, that
-        is enough where no certificates are asked for."""
+        """Reject a caller that acts as a node without having authenticated as one.
+
+        Until the cluster has users, such a caller is accepted on ports that require no certificate.
+        """
         if self._doorkeeper.has_users:
             raise NotAllowed(
                 f"{partner.sender!r:.64} failed to authenticate as a node of this cluster: "
@@ -180,10 +183,10 @@ class RpcAuthorizer:
             )
 
     def is_node(self, partner: PeerInfo) -> bool:
-        """Whether a partner has proved to be a node."""
+        """Return whether a peer has authenticated as a node."""
         shown = partner.credential
         if shown.startswith(tokens.TOKEN_SCHEME):
-            return False  # who shows a secret is judged by that alone
+            return False  # a token takes precedence over the certificate
         if self._secret and shown.startswith(tokens.NODE_SCHEME):
             of = self._cluster, partner.sender, partner.target
             proofs = (tokens.node_proof(secret, *of) for secret in self._spellings)
@@ -193,7 +196,7 @@ class RpcAuthorizer:
 
 
 def _shown(partner: PeerInfo) -> Credential | None:
-    """The token that a partner has shown, if it has shown anything. Raises WrongLogin."""
+    """Return the peer's token, or None if it sent none. Raise `WrongLogin` if it is malformed."""
     if not partner.credential.startswith(tokens.TOKEN_SCHEME):
         return None
     token = read_token(partner.credential[1:].decode(errors="replace"))
