@@ -309,7 +309,7 @@ def check_any(headers: Headers, *, reads: bool) -> None:
 
 
 def _may_have_ours(headers: Headers) -> bool:
-    """Return False if no header's name begins with `OURS`. This is cheaper than a loop."""
+    """Return False if no header's name starts with `OURS`. This is cheaper than a loop."""
     return b" ".join(headers.by_name).find(OURS) >= 0
 
 

@@ -42,7 +42,7 @@ on a connection that is closing. Google's load balancers keep idle connections f
 for 1 hour, and AWS's load balancers for at most 4,000 seconds.
 """
 EVICTABLE_AFTER_SECONDS: Final = 75
-"""A connection that has been idle for this long may be evicted to make room for a new one."""
+"""A connection that has been idle for this long may be evicted when the port is full."""
 STOP_SECONDS: Final = 1.0
 """Grace period for in-flight requests when the node stops."""
 

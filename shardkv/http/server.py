@@ -706,7 +706,7 @@ class _State:
         self.refused[name] = self.refused.get(name, 0) + 1
 
     def make_room(self) -> None:
-        """Evict a connection, if possible, to make room for a new one.
+        """Evict a connection, if possible, to free a slot for a new one.
 
         If unauthenticated connections exceed their share, close the oldest of them. Otherwise close
         the connection that has been idle the longest, provided that it has been idle for at least

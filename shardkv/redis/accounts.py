@@ -93,9 +93,7 @@ class Store(Protocol):
         """
 
     async def salt(self) -> bytes:
-        """Return the password salt, which is empty if there are no users. May raise
-        `ShardKVError`.
-        """
+        """Return the password salt (empty if there are no users), or raise `ShardKVError`."""
 
 
 class Account:
@@ -298,9 +296,7 @@ class Accounts:
             each.runner.remembered.resize(CACHE_BYTES_MAX // len(self._open))
 
     async def _watch_session(self, account: Account) -> None:
-        """Return when the account's credential is revoked, it is idle, or the cluster is
-        replaced.
-        """
+        """Return when the account is revoked or idle, or the cluster is replaced."""
         used, served = _now(), -math.inf
         while True:
             await asyncio.sleep(LOOK_SECONDS)

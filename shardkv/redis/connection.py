@@ -70,8 +70,9 @@ WAITING_MAX: Final = 1_024
 """Number of queued requests on a connection at which the gateway pauses reading."""
 WAITING_BYTES_MAX: Final = 4 * MIB
 AHEAD_BYTES_MAX: Final = 64 * MIB
+"""Read-ahead limit for one stuck connection."""
 ALL_AHEAD_BYTES_MAX: Final = 128 * MIB
-"""Read-ahead limit for all stuck connections together. `AHEAD_BYTES_MAX` is the limit for each."""
+"""Read-ahead limit for all stuck connections together."""
 STUCK_SECONDS: Final = 30.0
 """A stuck connection at its read-ahead limit is closed after reading no replies for this long.
 
@@ -215,8 +216,7 @@ class Connection(asyncio.Protocol):
         self.gateway.disconnected(self)
 
     def eof_received(self) -> bool:
-        """Run the commands that were already received, even if the client will not read the
-        replies.
+        """Run the commands already received, even if the client will not read the replies.
 
         Blocking commands are the exception, because they would pop an element that no client
         receives.
@@ -750,7 +750,7 @@ class Connection(asyncio.Protocol):
     async def _run_batch(self, calls: Sequence[Call], answers: Sequence[ReplySlot]) -> None:
         """Run pipelined commands as one transaction.
 
-        If they cannot run together, run each separately, waiting until the output buffer has room
+        If they cannot run together, run each separately, waiting until the output buffer has space
         for its reply.
         """
         if not await self._run_and_set_replies(partial(self._execute_calls, calls), answers):

@@ -1,5 +1,7 @@
 """The slow path: runs any sequence of commands as one optimistic transaction.
 
+The algorithm is:
+
     read the keys that the commands name
     loop:
         run the commands on those rows; if a key is missing, read it and rerun

@@ -52,9 +52,7 @@ SUBSCRIPTIONS: Final[Mapping[str, int]] = {
 
 
 def check_subscribed(name: str) -> None:
-    """Raise `ErrorReply` for a command whose reply a RESP2 subscriber could mistake for a
-    message.
-    """
+    """Reject a command whose reply a RESP2 subscriber could mistake for a message."""
     if name == "pubsub" or name not in (*SUBSCRIPTIONS, "ping", "quit", "reset"):
         raise ErrorReply(
             f"ERR Can't execute '{name[:128]}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT /"
@@ -174,7 +172,7 @@ class _Source:
 
 
 class Channels:
-    """The subscriptions of one user's clients."""
+    """The subscriptions of one user's clients, and the watches that feed them."""
 
     def __init__(self, kv: Clerk, audience: SubscriberCounts) -> None:
         self._kv, self._audience = kv, audience

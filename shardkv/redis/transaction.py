@@ -52,7 +52,7 @@ class TransactionState:
         watched: The version that each watched key had when it was first watched.
         is_aborted: Whether a command was rejected since the last MULTI, so that EXEC must fail.
         original_db: The database that was selected at the last MULTI. A queued SELECT applies to
-            the commands after it at once, and must be undone unless the transaction commits.
+            the commands after it immediately, and must be undone unless the transaction commits.
     """
 
     __slots__ = ("_queued_bytes", "_usage", "is_aborted", "original_db", "queue", "watched")
@@ -66,14 +66,13 @@ class TransactionState:
         self._queued_bytes = 0
 
     def begin(self, db: int) -> None:
-        """Start queueing commands. Raises `ErrorReply` if the connection is already inside
-        MULTI."""
+        """Start queueing commands. Raise `ErrorReply` if already inside MULTI."""
         if self.queue is not None:
             raise ErrorReply("ERR MULTI calls can not be nested")
         self.queue, self.is_aborted, self.original_db = [], False, db
 
     def reserve(self, words: Sequence[bytes]) -> None:
-        """Count one more command against the limits. Raises `ErrorReply` if it does not fit."""
+        """Count one more command against the limits. Raise `ErrorReply` if it does not fit."""
         assert self.queue is not None
         size = sum(map(len, words)) + 8 * len(words)
         total = self._queued_bytes + size

@@ -1,5 +1,7 @@
 """Waiting and wakeup for blocking commands such as `BLPOP`.
 
+A blocking command runs as follows:
+
     attempt the command         no data is available
     start watching its keys
     attempt it again            finds earlier changes; the watch reports later ones
@@ -196,8 +198,9 @@ class Waiters:
         return waiter.empty
 
     async def _look(self, waiter: _Waiter) -> Reply:
-        """Make one attempt. Return a reply, `WouldBlock`, or None if the waiter ended before it
-        ran.
+        """Make one attempt, and return a reply or `WouldBlock`.
+
+        Return None if the waiter ended before the attempt started.
         """
         request = Request([waiter.call], False, waiter.ticket, lambda: not waiter.is_over)
         answers = await self._rounds.join(request)

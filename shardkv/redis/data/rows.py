@@ -308,8 +308,9 @@ class Rows:
     def put(
         self, key: bytes, value: Any, ends: float | Keep | None = None, db: int | None = None
     ) -> None:
-        """Write a key. `ends` is its expiry time, `KEEP` to keep the current one, or None for no
-        TTL.
+        """Write a key.
+
+        `ends` is its expiry time, `KEEP` to keep the current one, or None for no TTL.
         """
         name = store_key(key, self.db if db is None else db)
         if isinstance(ends, Keep):
@@ -357,8 +358,9 @@ class Rows:
         return RunResult(answers, (), self.is_whole, *self.commit(watched), self)
 
     def commit(self, watched: Mapping[bytes, int]) -> tuple[list[Version], list[Written]]:
-        """Return the version checks and writes to commit. Each write checks its own key's
-        version.
+        """Return the version checks and writes to commit.
+
+        Each write checks the version of its own key.
         """
         of_pieces = self._piece_writes()
         expected = {name: row.version for name, row in self._seen.items() if not is_piece(name)}
@@ -396,10 +398,9 @@ class Rows:
 
     @property
     def read(self) -> dict[bytes, ReadRow]:
-        """The rows that were read but not written, with their decoded values, in no particular
-        order.
+        """The rows that were read but not written, with their decoded values.
 
-        Strings are excluded. Accessing this property ends the run.
+        The order is unspecified, and strings are excluded. Accessing this property ends the run.
         """
         for value in self._long.values():
             value.fetch, value.dropped = None, []
