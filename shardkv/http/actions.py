@@ -63,24 +63,24 @@ class ActionHandlers:
     async def join(self, asked: RequestContext) -> Reply:
         """Add groups to the configuration, bootstrapping new groups on their nodes."""
         fields = {"groups": _groups, "few_copies": json_flag, "expect": json_integer}
-        return await self._carry_out(asked, "join", self._join, fields, "groups")
+        return await self._run_action(asked, "join", self._join, fields, "groups")
 
     async def leave(self, asked: RequestContext) -> Reply:
         """Remove groups from the configuration."""
         fields = {"gids": _gids, "expect": json_integer}
-        return await self._carry_out(asked, "leave", self._leave, fields, "gids")
+        return await self._run_action(asked, "leave", self._leave, fields, "gids")
 
     async def move(self, asked: RequestContext) -> Reply:
         """Assign a shard to a group."""
         fields = {"shard": json_integer, "gid": _gid, "expect": json_integer}
-        return await self._carry_out(asked, "move", self._move, fields, "shard", "gid")
+        return await self._run_action(asked, "move", self._move, fields, "shard", "gid")
 
     async def transfer(self, asked: RequestContext) -> Reply:
         """Transfer a group's leadership to a node."""
         fields = {"gid": json_integer, "node": json_text}
-        return await self._carry_out(asked, "transfer", self._transfer, fields, "gid", "node")
+        return await self._run_action(asked, "transfer", self._transfer, fields, "gid", "node")
 
-    async def _carry_out(
+    async def _run_action(
         self,
         asked: RequestContext,
         action: str,

@@ -70,7 +70,7 @@ async def send_streamed(streamed: StreamingReply, request: Request) -> None:
         await pieces.aclose()
 
 
-async def _judged(streamed: StreamingReply, by: Principal) -> AsyncIterator[bytes]:
+async def _authorized_chunks(streamed: StreamingReply, by: Principal) -> AsyncIterator[bytes]:
     """Yield the chunks of a stream for as long as the client remains authorized.
 
     If authorization or the store fails, the stream ends with an in-band problem document if its
@@ -86,15 +86,15 @@ async def _judged(streamed: StreamingReply, by: Principal) -> AsyncIterator[byte
             yield piece
     except ShardKVError as error:
         by.failed(error)
-        if streamed.media_type not in _LAST_WORDS:
+        if streamed.media_type not in _STREAM_ERROR_FORMATS:
             log.info("aborting a streaming response: %s", error)
             raise ClientGone from error
-        yield _LAST_WORDS[streamed.media_type] % problem_of(error).body()
+        yield _STREAM_ERROR_FORMATS[streamed.media_type] % problem_of(error).body()
     finally:
         await pieces.aclose()
 
 
-_LAST_WORDS: Final = {
+_STREAM_ERROR_FORMATS: Final = {
     EVENT_STREAM: b"event: problem\ndata: %b\n\n",
     LINES: b'{"problem":%b}\n',
 }
@@ -126,7 +126,7 @@ credential for that user.
 _OPERATE: Final = (
     AccessRule.OPERATE
 )  # Looking up an enum member is slow, and every request needs it.
-_LASTING: Final = frozenset({"file", "list", "snapshot", "watch"})
+_LONG_RUNNING: Final = frozenset({"file", "list", "snapshot", "watch"})
 """Kinds of routes whose responses can be long-running."""
 
 
@@ -170,7 +170,7 @@ class App:
         self._budget = BodyBudget()
 
     async def __call__(self, request: Request) -> None:
-        methods, rest = self._found(request.path)
+        methods, rest = self._match(request.path)
         route = methods.get(request.method)
         kind = "other" if route is None else route.kind
         if request.query and kind == "get" and b"wait=" in request.query:
@@ -179,7 +179,7 @@ class App:
         status = GONE
         try:
             reply = await (
-                self._handled(methods, route, rest, request)
+                self._handle(methods, route, rest, request)
                 if self._tracing is None
                 else self._traced(self._tracing, methods, route, rest, request)
             )
@@ -194,7 +194,7 @@ class App:
         finally:
             self._measures.ended(kind, status, begun)
 
-    def _found(self, raw: bytes) -> tuple[Methods, bytes]:
+    def _match(self, raw: bytes) -> tuple[Methods, bytes]:
         """Return the routes that match a raw path (possibly none), and the rest of the path."""
         for path, methods in self._below:
             if raw.startswith(path):
@@ -212,12 +212,12 @@ class App:
         parents = request.headers.values(TRACE)
         parent = parents[0].decode("latin-1") if len(parents) == 1 else ""
         path = next((each.path for each in methods.values()), "")
-        with tracing.request(request.method, path, parent, _about(request)) as answered:
-            reply = await self._handled(methods, route, rest, request)
+        with tracing.request(request.method, path, parent, _trace_attributes(request)) as answered:
+            reply = await self._handle(methods, route, rest, request)
             answered(reply.status)
             return reply
 
-    async def _handled(
+    async def _handle(
         self, methods: Methods, route: "Route | None", rest: bytes, request: Request
     ) -> Reply | StreamingReply:
         rule, path = (None, "*") if route is None else (route.rule, route.path)
@@ -231,7 +231,7 @@ class App:
                 if request.method == "OPTIONS":
                     return Reply(200, b"", (_allow(methods),))
                 return method_not_allowed(methods)
-            by.lasts = route.kind in _LASTING
+            by.lasts = route.kind in _LONG_RUNNING
             await by.still()
             if route.takes is not None:
                 check_write(request.headers, route.takes, route.instead)
@@ -239,9 +239,9 @@ class App:
             asked = RequestContext(
                 request.method, rest, request.query, request.headers, body, client, by
             )
-            reply = await (_noted(route, asked) if rule is _OPERATE else route.handler(asked))
+            reply = await (_audited(route, asked) if rule is _OPERATE else route.handler(asked))
             if isinstance(reply, StreamingReply):
-                return reply._replace(pieces=_judged(reply, by))
+                return reply._replace(pieces=_authorized_chunks(reply, by))
             # The read may have waited a long time, so authorize again before revealing its result.
             if route.takes is None:
                 await by.still()
@@ -289,7 +289,7 @@ class App:
                 check_known_page(headers)
 
 
-async def _noted(route: "Route", asked: RequestContext) -> Reply | StreamingReply:
+async def _audited(route: "Route", asked: RequestContext) -> Reply | StreamingReply:
     """Run an operator action, and record in the audit log which user requested it.
 
     The node that applies the change audits the change itself, under this node's name.
@@ -317,7 +317,7 @@ def _is_event_source(headers: Headers) -> bool:
     return (b"accept", EVENT_STREAM.encode()) in headers and may_be_from_browser(headers)
 
 
-def _about(request: Request) -> dict[str, str | int]:
+def _trace_attributes(request: Request) -> dict[str, str | int]:
     """Return a request's trace attributes, omitting anything that could hold a key or value."""
     peer = request.connection.peer
     about: dict[str, str | int] = {

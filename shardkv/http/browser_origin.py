@@ -92,15 +92,15 @@ def _is_ours(value: bytes, own: str) -> bool:
     return name == own.lower() or _is_literal(name)
 
 
-_TELLING: Final = frozenset({b"accept-language", b"origin", b"sec-fetch-site"})
+_BROWSER_HEADERS: Final = frozenset({b"accept-language", b"origin", b"sec-fetch-site"})
 
 
 def may_be_from_browser(headers: Headers) -> bool:
     """Return whether a browser may have sent the request. If not, origin checks are unnecessary.
 
-    Every browser sends at least one of the headers in `_TELLING`, and a page cannot suppress them.
+    Every browser sends at least one of `_BROWSER_HEADERS`, and a page cannot suppress them.
     """
-    return not _TELLING.isdisjoint(headers.by_name)
+    return not _BROWSER_HEADERS.isdisjoint(headers.by_name)
 
 
 def check_same_origin(headers: Headers) -> None:
@@ -181,7 +181,7 @@ def _is_unknown_page(headers: Headers) -> bool:
     return not referer or referer.lower() != given.get(b"host", b"").lower()
 
 
-_TYPED: Final = (b"curl/", b"wget/", b"httpie/")
+_COMMAND_LINE_AGENTS: Final = (b"curl/", b"wget/", b"httpie/")
 """User agents of command-line clients. No page, document or email can make them load a URL."""
 
 
@@ -195,7 +195,7 @@ def is_local_command_line(headers: Headers, client: str) -> bool:
     given = headers.by_name
     return (
         is_loopback(client)
-        and given.get(b"user-agent", b"").lower().startswith(_TYPED)
+        and given.get(b"user-agent", b"").lower().startswith(_COMMAND_LINE_AGENTS)
         and not any(name in given for name in (*_FORWARDED, *_OF_BROWSERS))
         and _is_literal(host_name(given.get(b"host", b"")))
     )

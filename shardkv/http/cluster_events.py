@@ -114,14 +114,14 @@ class ClusterMonitor:
 
     async def close(self) -> None:
         self._closed = True
-        self._tell()
+        self._notify()
         await cancel_and_wait(self._task, self._looking)
 
     async def document(self) -> dict[str, Any]:
         """Return a snapshot of the cluster that is at most `FRESH_SECONDS` old."""
         sample = self._sample
         if sample is None or self._loop.time() - sample.at > FRESH_SECONDS:
-            await self._look()
+            await self._poll()
         return self._document
 
     async def stream(self, after: int) -> AsyncIterator[bytes]:
@@ -170,7 +170,7 @@ class ClusterMonitor:
             if wanted and (
                 self._sample is None or now - self._sample.at > pause - CLOSE_LOOK_SECONDS / 2
             ):
-                await self._look()
+                await self._poll()
             # Wake more often than the polling interval, so that clients see a new configuration
             # promptly.
             await asyncio.sleep(CLOSE_LOOK_SECONDS if wanted else LOOK_SECONDS)
@@ -180,16 +180,18 @@ class ClusterMonitor:
         before, self._local = self._local, {one.gid: one for one in self._around.replicas()}
         return [one for one in self._local.values() if before.get(one.gid) != one]
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         """Poll all nodes. Concurrent callers share a single poll."""
         if self._looking is None or self._looking.done():
-            self._looking = self._loop.create_task(self._take())
+            self._looking = self._loop.create_task(self._collect_sample())
         await asyncio.shield(self._looking)
 
-    async def _take(self) -> None:
+    async def _collect_sample(self) -> None:
         around, view = self._around, self._around.view()
         places = (
-            {home.node: home.client for home in around.homes()} if view is None else _places(view)
+            {home.node: home.client for home in around.homes()}
+            if view is None
+            else _client_addresses(view)
         )
         others = {name: place for name, place in places.items() if name != around.node}
         answers, health, stored = await asyncio.gather(
@@ -237,7 +239,7 @@ class ClusterMonitor:
         if any(shard["phase"] == "moving" for shard in self._document["shards"]):
             self._closely_until = max(self._closely_until, now + LOOK_SECONDS)
         self._text = _json(self._document)
-        self._tell()
+        self._notify()
 
     def _base(self, now: float) -> Sample | None:
         """Return the baseline for rates: the newest sample about 1 second old, or the oldest."""
@@ -255,7 +257,7 @@ class ClusterMonitor:
         report = await ask(self._around.transport, to, HEALTH, HealthReport, seconds=ASK_SECONDS)
         return report if report is not None and report.leads else None
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         news, self._news = self._news, self._loop.create_future()
         if not news.done():
             news.set_result(None)
@@ -272,7 +274,7 @@ class ClusterMonitor:
         )
 
 
-def _places(view: View) -> dict[str, str]:
+def _client_addresses(view: View) -> dict[str, str]:
     nodes: Mapping[Any, Any] = view.directory.nodes
     return {str(node): addresses.client for node, addresses in nodes.items()}
 

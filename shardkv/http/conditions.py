@@ -228,12 +228,12 @@ def if_range_matches(headers: Headers, there: ResourceState, now: float) -> bool
 
 OURS: Final = b"shardkv-"
 _KNOWN: Final = frozenset({b"shardkv-session", b"shardkv-ttl", b"shardkv-page", b"shardkv-confirm"})
-_ADDING: Final = frozenset({b"shardkv-page", b"shardkv-confirm"})
+_INFORMATIONAL: Final = frozenset({b"shardkv-page", b"shardkv-confirm"})
 """Headers that only identify the sender or confirm intent, and do not change a write."""
 
 _WHOLE: Final = "partial writes are not supported"
 _METHOD: Final = "method overrides are not supported"
-_DEMANDS: Final[Mapping[bytes, str]] = {
+_WRITE_MODIFIERS: Final[Mapping[bytes, str]] = {
     b"if-match": "",
     b"if-none-match": "",
     b"if-unmodified-since": "values have no modification date; use If-Match with the ETag",
@@ -250,7 +250,7 @@ _DEMANDS: Final[Mapping[bytes, str]] = {
     b"x-method-override": _METHOD,
 }
 """Headers that change the meaning of a write, with the hint to show if the route has none."""
-_CHECKED: Final = frozenset({*_DEMANDS, b"content-encoding"})
+_CHECKED: Final = frozenset({*_WRITE_MODIFIERS, b"content-encoding"})
 
 
 def accepted_headers(spec: Mapping[str, Any]) -> frozenset[bytes]:
@@ -273,10 +273,10 @@ def check_write(headers: Headers, takes: frozenset[bytes], instead: str) -> None
     if _CHECKED.isdisjoint(names) and not _may_have_ours(headers):
         return
     for name in names:
-        if (name in _DEMANDS or name.startswith(OURS)) and name not in takes:
-            if name in _ADDING or (name == b"if-unmodified-since" and b"if-match" in names):
+        if (name in _WRITE_MODIFIERS or name.startswith(OURS)) and name not in takes:
+            if name in _INFORMATIONAL or (name == b"if-unmodified-since" and b"if-match" in names):
                 continue  # `If-Match` overrides `If-Unmodified-Since` (section 13.1.4).
-            words = instead or _DEMANDS.get(name, "")
+            words = instead or _WRITE_MODIFIERS.get(name, "")
             raise BadRequest(f"this route does not accept {_shown(name)}{words and f': {words}'}")
         if name == b"content-encoding":
             check_not_compressed(headers)

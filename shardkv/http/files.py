@@ -89,7 +89,7 @@ class FileHandlers:
         now = self._wall_clock()
         # `Last-Modified` must not be later than the response (RFC 9110, section 8.8.2.1).
         there = ResourceState((info.etag.encode(),), int(min(info.modified, now)))
-        about = _about(there)
+        about = _validator_headers(there)
         match condition.judge(there, reads=True):
             case Verdict.UNMET:
                 raise _unmet(there)
@@ -97,14 +97,16 @@ class FileHandlers:
                 return Reply(304, b"", about)
         if asked.method == "HEAD":  # `Range` applies only to GET (section 14.2).
             nothing = _pieces(source, b"", 0)
-            return StreamingReply(OCTETS, nothing, lambda: None, 200, _long(about, info.size))
+            return StreamingReply(
+                OCTETS, nothing, lambda: None, 200, _with_length(about, info.size)
+            )
         part = (
             parse_range(asked.headers, info.size)
             if if_range_matches(asked.headers, there, now)
             else None
         )
         size = info.size if part is None else part.end - part.begin
-        headers = _long(about, size)
+        headers = _with_length(about, size)
         if part is not None:
             source.seek(part.begin)
             place = b"bytes %d-%d/%d" % (part.begin, part.end - 1, info.size)
@@ -139,7 +141,7 @@ class FileHandlers:
             """
             if name is not None and await clerk.files.noted(key, name.once, seconds) is not None:
                 raise RequestNameReused
-            there, version = await _look(clerk, key, seconds)
+            there, version = await _current_state(clerk, key, seconds)
             _check(condition, there)
             return version
 
@@ -151,8 +153,8 @@ class FileHandlers:
                 wanted = await allowed()
             except RequestNameReused:
                 assert name is not None, "only a request with an idempotency key can reuse one"
-                written = await _note_of(asked.body.pieces())
-                return await _done_before(clerk, key, name, written, seconds)
+                written = await _digest_of_body(asked.body.pieces())
+                return await _replay_response(clerk, key, name, written, seconds)
         if condition is ALWAYS:
             wanted = None
         opening = clerk.files.open(key, "wb", if_version=wanted, timeout=seconds)
@@ -167,7 +169,7 @@ class FileHandlers:
             except RequestNameReused:  # A concurrent duplicate of this request finished first.
                 assert name is not None, "only a request with an idempotency key can reuse one"
                 written = IdempotencyRecord(bytes.fromhex(out.etag), out.size)
-                return await _done_before(clerk, key, name, written, seconds)
+                return await _replay_response(clerk, key, name, written, seconds)
         return _written(IdempotencyRecord(bytes.fromhex(out.etag), out.size), version)
 
     async def delete(self, asked: RequestContext) -> Reply:
@@ -178,7 +180,7 @@ class FileHandlers:
         # The body is unused, but a malformed one must fail the request.
         await asked.body.read(JSON_BODY_BYTES_MAX)
         while True:
-            there, version = await _look(clerk, key, seconds)
+            there, version = await _current_state(clerk, key, seconds)
             # This takes precedence over preconditions (RFC 9110, section 13.2.1).
             if not there.tags:
                 raise NoSuchFile(key) if there.is_free else NotAFile(key)
@@ -201,7 +203,7 @@ class FileHandlers:
         return json_reply({"files": [_document(info) async for info in found]})
 
 
-async def _note_of(pieces: AsyncIterator[bytes]) -> IdempotencyRecord:
+async def _digest_of_body(pieces: AsyncIterator[bytes]) -> IdempotencyRecord:
     """Return the digest and size that a file with this content would have."""
     whole, chunk, size = Digest(), bytearray(), 0
     async for piece in pieces:
@@ -215,7 +217,7 @@ async def _note_of(pieces: AsyncIterator[bytes]) -> IdempotencyRecord:
     return IdempotencyRecord(whole.value, size)
 
 
-async def _done_before(
+async def _replay_response(
     clerk: Store, key: bytes, name: IdempotencyHeader, sent: IdempotencyRecord, seconds: float
 ) -> Reply:
     """Return the original response to a retried upload, whatever the key holds now.
@@ -225,7 +227,7 @@ async def _done_before(
     """
     if await clerk.files.noted(key, name.once, seconds) != sent:
         raise RequestNameReused
-    there, version = await _look(clerk, key, seconds)
+    there, version = await _current_state(clerk, key, seconds)
     return _written(sent, version if sent.digest.hex().encode() in there.tags else None)
 
 
@@ -238,7 +240,7 @@ def _written(note: IdempotencyRecord, version: int | None) -> Reply:
     return json_reply(facts, headers=((b"etag", b'"%b"' % tag.encode()),))
 
 
-async def _look(clerk: Store, key: bytes, seconds: float) -> tuple[ResourceState, Version]:
+async def _current_state(clerk: Store, key: bytes, seconds: float) -> tuple[ResourceState, Version]:
     """Return the state and version of a key.
 
     A write is conditional on this version, so it replaces exactly the state that its preconditions
@@ -280,7 +282,7 @@ def _tag(there: ResourceState) -> bytes:
     return b'"%b"' % there.tags[0]
 
 
-def _about(there: ResourceState) -> Headers:
+def _validator_headers(there: ResourceState) -> Headers:
     return (
         (b"etag", _tag(there)),
         (b"last-modified", formatdate(there.modified, usegmt=True).encode()),
@@ -288,7 +290,7 @@ def _about(there: ResourceState) -> Headers:
     )
 
 
-def _long(about: Headers, size: int) -> Headers:
+def _with_length(about: Headers, size: int) -> Headers:
     return (*about, (b"content-length", b"%d" % size))
 
 

@@ -51,7 +51,7 @@ class KeyWatches:
         if key is not None and prefix:
             raise BadRequest("specify either prefix or key, not both")
         clerk = self._clerk(asked.by)
-        self._take_place()
+        self._acquire_slot()
         try:
             watch = await clerk.watch(prefix, key=key, existing=existing, timeout=timeout)
         except BaseException:
@@ -95,7 +95,7 @@ class KeyWatches:
         After `seconds`, return the key's current state.
         """
         until = asyncio.get_running_loop().time() + seconds
-        self._take_place()
+        self._acquire_slot()
         try:
             row = await clerk.get_row(key, timeout=timeout)
             if condition.awaits(row.version):
@@ -113,7 +113,7 @@ class KeyWatches:
         finally:
             self.count -= 1
 
-    def _take_place(self) -> None:
+    def _acquire_slot(self) -> None:
         if self.count >= STREAMS_MAX:
             raise Problem(
                 429,

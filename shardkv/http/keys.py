@@ -107,15 +107,15 @@ class KeyHandlers:
         asked.by.lasts = "wait" in query
         clerk = self._clerk(asked.by)
         session = session_of(clerk, asked.headers)
-        if "ttl" in query and _wants_life(query, session):
+        if "ttl" in query and _wants_ttl(query, session):
             living = await clerk.get_with_ttl(key, timeout=how.timeout)
             row = Row(living.value, living.version)
-            return _as_known(row, condition) or row_with_ttl_reply(key, living, form)
+            return _not_modified(row, condition) or row_with_ttl_reply(key, living, form)
         if "wait" in query:
             seconds = _wait_of(query, condition, session)
             async with asked.body.staying(), asked.by.waiting():
                 row = await self._another(clerk, key, condition, seconds, how.timeout)
-            return _as_known(row, condition) or row_reply(key, row, form)
+            return _not_modified(row, condition) or row_reply(key, row, form)
         with session_token_on_errors(session):
             row = await clerk.get_row(
                 key,
@@ -124,7 +124,7 @@ class KeyHandlers:
                 session=session,
                 timeout=how.timeout,
             )
-            reply = _as_known(row, condition) or row_reply(key, row, form)
+            reply = _not_modified(row, condition) or row_reply(key, row, form)
             return with_session_token(reply, session)
 
     async def put(self, asked: RequestContext) -> Reply:
@@ -149,7 +149,7 @@ class KeyHandlers:
             )  # fmt: skip
 
         with session_token_on_errors(session):
-            version = await _carried_out(clerk, key, condition, name, timeout, write)
+            version = await _perform_write(clerk, key, condition, name, timeout, write)
         return with_session_token(written_reply(key, form, version, STORED, shown), session)
 
     async def append(self, asked: RequestContext) -> Reply:
@@ -169,7 +169,7 @@ class KeyHandlers:
             )
 
         with session_token_on_errors(session):
-            version = await _carried_out(clerk, key, condition, name, timeout, write)
+            version = await _perform_write(clerk, key, condition, name, timeout, write)
         return with_session_token(written_reply(key, form, version, APPENDED, None), session)
 
     async def delete(self, asked: RequestContext) -> Reply:
@@ -195,7 +195,7 @@ class KeyHandlers:
             )
 
         with session_token_on_errors(session):
-            await _carried_out(clerk, key, condition, name, timeout, write)
+            await _perform_write(clerk, key, condition, name, timeout, write)
         return with_session_token(written_reply(key, form, 0, DELETED, None), session)
 
     async def old_get(self, asked: RequestContext) -> Reply:
@@ -215,7 +215,7 @@ class KeyHandlers:
             )
             if row.value is None:
                 raise Problem(404, "key-not-found", "the key does not exist")
-            if (known := _as_known(row, condition)) is not None:
+            if (known := _not_modified(row, condition)) is not None:
                 return with_session_token(known, session)
             text_or_406(row.value)
             return with_session_token(text_reply(row.value, etag(row.version)), session)
@@ -266,7 +266,7 @@ def _wait_of(
     return seconds
 
 
-def _wants_life(query: Mapping[str, bytes], session: ReadSession | None) -> bool:
+def _wants_ttl(query: Mapping[str, bytes], session: ReadSession | None) -> bool:
     """Return whether a read requests the remaining TTL. Raise `BadRequest` on misuse."""
     asked = query["ttl"].lower()
     if asked == b"false":
@@ -281,7 +281,7 @@ def _wants_life(query: Mapping[str, bytes], session: ReadSession | None) -> bool
     return True
 
 
-def _as_known(row: Row, condition: Condition) -> Reply | None:
+def _not_modified(row: Row, condition: Condition) -> Reply | None:
     """Return a 304 response if the client has this version, or None to send the value.
 
     Raises:
@@ -310,7 +310,7 @@ def _write_of(asked: RequestContext, *more: str) -> tuple[bytes, float, Conditio
     return key, timeout_of(query), condition_of(asked.headers), is_one
 
 
-def _carried_out(
+def _perform_write(
     clerk: Store,
     key: bytes,
     condition: Condition,
@@ -330,10 +330,10 @@ def _carried_out(
     """
     if condition is ALWAYS and name is None:  # Fast path for most writes.
         return write(None, None, timeout)
-    return _on_terms(clerk, key, condition, name, timeout, write)
+    return _conditional_write(clerk, key, condition, name, timeout, write)
 
 
-async def _on_terms(
+async def _conditional_write(
     clerk: Store,
     key: bytes,
     condition: Condition,
@@ -458,14 +458,14 @@ def session_token_on_errors(session: ReadSession | None) -> AbstractContextManag
     An error also reveals what a key holds, or that it is absent, and later reads of the session
     must not return anything older.
     """
-    return _WITHOUT_SESSION if session is None else _marking_errors(session)
+    return _WITHOUT_SESSION if session is None else _errors_with_token(session)
 
 
 _WITHOUT_SESSION: Final = nullcontext()
 
 
 @contextmanager
-def _marking_errors(session: ReadSession) -> Iterator[None]:
+def _errors_with_token(session: ReadSession) -> Iterator[None]:
     try:
         yield
     except (Problem, ShardKVError) as error:

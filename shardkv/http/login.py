@@ -82,10 +82,12 @@ class PageLogins:
         if user.name != given["name"]:
             raise WrongLogin
         asked.by.logged_in(user)
-        cookie, page = self._drawn(), self._drawn()
-        self._make_room()
+        cookie, page = self._new_secret(), self._new_secret()
+        self._evict_logins()
         self._open[cookie] = Login(user, page, self._logins.now() + LOGIN_SECONDS)
-        return json_reply({**_told(user), "page": page}, headers=self._set(cookie, LOGIN_SECONDS))
+        return json_reply(
+            {**_user_document(user), "page": page}, headers=self._set(cookie, LOGIN_SECONDS)
+        )
 
     async def logout(self, asked: RequestContext) -> Reply:
         """Handle `POST /logout`."""
@@ -96,7 +98,7 @@ class PageLogins:
     async def whoami(self, asked: RequestContext) -> Reply:
         """Handle `GET /whoami`: return the current user and the user's permissions."""
         query_of(asked.query)
-        return json_reply(_told(asked.by.user))
+        return json_reply(_user_document(asked.by.user))
 
     def _cookie(self, headers: Headers) -> str:
         for name, value in headers:
@@ -111,10 +113,10 @@ class PageLogins:
         text = f"{self._name}={cookie}; Max-Age={seconds}; {self._terms}"
         return ((b"set-cookie", text.encode()),)
 
-    def _drawn(self) -> str:
+    def _new_secret(self) -> str:
         return urlsafe_b64encode(self._logins.draw(SECRET_BYTES)).rstrip(b"=").decode()
 
-    def _make_room(self) -> None:
+    def _evict_logins(self) -> None:
         now = self._logins.now()
         for cookie in [cookie for cookie, login in self._open.items() if login.ends < now]:
             del self._open[cookie]
@@ -122,7 +124,7 @@ class PageLogins:
             del self._open[next(iter(self._open))]
 
 
-def _told(user: User) -> dict[str, Any]:
+def _user_document(user: User) -> dict[str, Any]:
     return {
         "name": user.name,
         "operate": user.operates,

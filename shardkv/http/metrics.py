@@ -148,7 +148,7 @@ class _NodeCollector(Collector):
         if node is not None:
             yield from _operations(node)
             yield from _raft(node.host)
-            yield _wished(status, node.copies_wished)
+            yield _desired_voters(status, node.copies_wished)
             yield _placement(placement_of(node.view, status.node))
             yield from _shards(status, node)
             yield from _transactions(node.assembly)
@@ -156,8 +156,8 @@ class _NodeCollector(Collector):
             yield from _locks(node.assembly)
             yield from _databases(node.databases)
             if node.assembly.keeper is not None:
-                yield from _kept(node.assembly.keeper)
-            yield from _inspected(*node.inspector.counts if node.inspector else (0, 0))
+                yield from _hinted_writes(node.assembly.keeper)
+            yield from _scrubber(*node.inspector.counts if node.inspector else (0, 0))
 
 
 def _node(status: NodeStatus, owed: Sequence[int], well: Collection[int] = ()) -> Iterator[Family]:
@@ -209,7 +209,7 @@ def _access(access: AccessStats) -> Iterator[Family]:
     )  # fmt: skip
 
 
-def _kept(keeper: HintedWriteQueue) -> Iterator[Family]:
+def _hinted_writes(keeper: HintedWriteQueue) -> Iterator[Family]:
     about = keeper.about()
     yield _gauge(
         "shardkv_kept_keys",
@@ -240,7 +240,7 @@ def _kept(keeper: HintedWriteQueue) -> Iterator[Family]:
     yield writes
 
 
-def _inspected(compared: int, differing: int) -> Iterator[Family]:
+def _scrubber(compared: int, differing: int) -> Iterator[Family]:
     total = CounterMetricFamily(
         "shardkv_shards_compared",
         "Shards whose replicas were compared, for groups that this node leads.",
@@ -363,7 +363,7 @@ def _placement(current: str | None) -> Family:
     return family
 
 
-def _wished(status: NodeStatus, wished: Callable[[int], int]) -> Family:
+def _desired_voters(status: NodeStatus, wished: Callable[[int], int]) -> Family:
     family = GaugeMetricFamily(
         "shardkv_raft_voters_wished",
         "Desired number of voters in the group (replication factor); 0 if not set.",

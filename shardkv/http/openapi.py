@@ -274,7 +274,7 @@ def with_links(responses: Spec) -> Spec:
     return {status: {**answer, "links": links} for status, answer in responses.items()}
 
 
-_KEPT: Final = document(
+_HINTED: Final = document(
     "KeptAnswer",
     "Stored as a hinted write on the disk of one node, `Shardkv-Kept-By`, which delivers it later.",
     202,
@@ -282,7 +282,7 @@ _KEPT: Final = document(
 PUT_KEY: Final[Spec] = {
     "parameters": [KEY, KEEPING, TIMEOUT, SESSION, IF_MATCH, IF_NONE_MATCH, IDEMPOTENCY_KEY, TTL],
     "requestBody": value_body(),
-    "responses": {**with_links(done("PutAnswer", "Written.")), **_KEPT, **problems(*_WRITE, 409)},
+    "responses": {**with_links(done("PutAnswer", "Written.")), **_HINTED, **problems(*_WRITE, 409)},
 }
 APPEND_KEY: Final[Spec] = {
     "parameters": [KEY, TIMEOUT, SESSION, IDEMPOTENCY_KEY, TTL],
@@ -293,7 +293,7 @@ DELETE_KEY: Final[Spec] = {
     "parameters": [KEY, KEEPING, TIMEOUT, SESSION, IF_MATCH, IF_NONE_MATCH, IDEMPOTENCY_KEY],
     "responses": {
         **done("KeyAnswer", "The key was deleted or did not exist."),
-        **_KEPT,
+        **_HINTED,
         **problems(406, 408, 409, 412, 413, 414, 429, 503, 504),
     },
 }
@@ -364,21 +364,21 @@ RENEW: Final[Spec] = {
         **problems(406, 408, 413, 414, 415, 429, 503),
     },
 }
-_TOLD: Final = document(
+_TTL_RESPONSE: Final = document(
     "TtlAnswer", "The remaining TTL in seconds, or null if the key does not expire."
 )
 GET_TTL: Final[Spec] = {
     "parameters": [KEY, TIMEOUT],
-    "responses": {**_TOLD, **problems(404, 406, 414, 429, 503)},
+    "responses": {**_TTL_RESPONSE, **problems(404, 406, 414, 429, 503)},
 }
 PUT_TTL: Final[Spec] = {
     "parameters": [KEY, TIMEOUT],
     "requestBody": json_body("TtlRequest", {"ttl": 3600}),
-    "responses": {**_TOLD, **problems(404, 406, 408, 413, 414, 415, 429, 503, 504, 507)},
+    "responses": {**_TTL_RESPONSE, **problems(404, 406, 408, 413, 414, 415, 429, 503, 504, 507)},
 }
 DELETE_TTL: Final[Spec] = {
     "parameters": [KEY, TIMEOUT],
-    "responses": {**_TOLD, **problems(404, 406, 408, 413, 414, 429, 503, 504)},
+    "responses": {**_TTL_RESPONSE, **problems(404, 406, 408, 413, 414, 429, 503, 504)},
 }
 SNAPSHOT: Final[Spec] = {
     "parameters": [TIMEOUT],
@@ -899,7 +899,7 @@ _PAGE_HEADERS: Final[Headers] = (
 )
 
 
-_SHOWN: Final[Spec] = {
+_SECURITY_SCHEMES: Final[Spec] = {
     "token": {"type": "http", "scheme": "bearer"},
     "password": {"type": "http", "scheme": "basic"},
 }
@@ -927,7 +927,7 @@ def document_of(routes: Iterable["Route"]) -> dict[str, Any]:
         "openapi": "3.1.0",
         "info": {"title": "shardkv", "description": DESCRIPTION, "version": __version__},
         "paths": paths,
-        "components": {"schemas": dict(COMPONENTS), "securitySchemes": _SHOWN},
+        "components": {"schemas": dict(COMPONENTS), "securitySchemes": _SECURITY_SCHEMES},
     }
 
 

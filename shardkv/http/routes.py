@@ -57,12 +57,12 @@ _OPEN, _USER, _KEYS, _OPERATE = (
     AccessRule.KEYS,
     AccessRule.OPERATE,
 )
-_LIVES: Final = "use POST /renew to renew a key at a specific version"
-_SEEN: Final = (
+_TTL_HINT: Final = "use POST /renew to renew a key at a specific version"
+_SEEN_HINT: Final = (
     "the seen parameter already makes the request conditional and prevents it from being "
     "applied twice"
 )
-_IN_ITS_BODY: Final = (
+_TXN_HINT: Final = (
     'put conditions in "if"; instead of an Idempotency-Key, check that a marker key does '
     "not exist and write it in the same transaction"
 )
@@ -86,11 +86,11 @@ ROUTES: Final = (
     ),
     Route(
         "PUT", "/ttl/{key}", "ttl", TtlHandlers.put, _KEYS,
-        "keys", "Set the TTL of an existing key.", openapi.PUT_TTL, _LIVES,
+        "keys", "Set the TTL of an existing key.", openapi.PUT_TTL, _TTL_HINT,
     ),
     Route(
         "DELETE", "/ttl/{key}", "ttl", TtlHandlers.delete, _KEYS,
-        "keys", "Remove the TTL of an existing key.", openapi.DELETE_TTL, _LIVES,
+        "keys", "Remove the TTL of an existing key.", openapi.DELETE_TTL, _TTL_HINT,
     ),
     Route(
         "GET", "/files/{key}", "file", FileHandlers.get, _KEYS,
@@ -119,11 +119,11 @@ ROUTES: Final = (
     ),
     Route(
         "PUT", "/copies/{key}", "txn", SiblingHandlers.put, _KEYS,
-        "keys", "Write a key and delete its siblings.", openapi.PUT_COPIES, _SEEN,
+        "keys", "Write a key and delete its siblings.", openapi.PUT_COPIES, _SEEN_HINT,
     ),
     Route(
         "DELETE", "/copies/{key}", "txn", SiblingHandlers.delete, _KEYS,
-        "keys", "Delete the siblings of a key.", openapi.DELETE_COPIES, _SEEN,
+        "keys", "Delete the siblings of a key.", openapi.DELETE_COPIES, _SEEN_HINT,
     ),
     Route(
         "GET", "/watch", "watch", KeyWatches.watch, _KEYS,
@@ -136,12 +136,12 @@ ROUTES: Final = (
     ),
     Route(
         "POST", "/txn", "txn", TransactionHandlers.txn, _KEYS,
-        "keys", "Apply all writes atomically if all checks pass.", openapi.TXN, _IN_ITS_BODY,
+        "keys", "Apply all writes atomically if all checks pass.", openapi.TXN, _TXN_HINT,
     ),
     Route(
         "POST", "/add", "add", TransactionHandlers.add, _KEYS,
         "keys", "Add to a number.", openapi.ADD,
-        f"use the ttl field for a TTL, or POST /txn for a conditional add: {_IN_ITS_BODY}",
+        f"use the ttl field for a TTL, or POST /txn for a conditional add: {_TXN_HINT}",
     ),
     Route(
         "POST", "/snapshot", "snapshot", TransactionHandlers.snapshot, _KEYS,

@@ -22,14 +22,14 @@ _KEY: Final[Spec] = {
 }
 _NUMBER: Final[Spec] = {"type": "integer", "minimum": -INTEGER_MAX, "maximum": INTEGER_MAX}
 _VERSION: Final[Spec] = {"type": "integer", "minimum": 0, "maximum": INTEGER_MAX}
-_LIFE: Final[Spec] = {
+_TTL_SECONDS: Final[Spec] = {
     "type": "number",
     "minimum": TTL_SECONDS_MIN,
     "maximum": TTL_SECONDS_MAX,
     "description": "TTL in seconds, counted from now.",
 }
 _TTL: Final[Spec] = {
-    "anyOf": [_LIFE, {"type": "string", "enum": ["keep"]}],
+    "anyOf": [_TTL_SECONDS, {"type": "string", "enum": ["keep"]}],
     "description": "TTL of the key in seconds, or `keep` to retain its current expiry time. "
     "Without this field, the key does not expire.",
 }
@@ -285,7 +285,7 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
     "TtlRequest": {
         "type": "object",
         "required": ["ttl"],
-        "properties": {"ttl": _LIFE},
+        "properties": {"ttl": _TTL_SECONDS},
         "additionalProperties": False,
     },
     "TtlAnswer": {

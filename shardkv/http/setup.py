@@ -117,12 +117,12 @@ class NodeHttp:
             StatusHandlers(
                 node.status,
                 lambda: self.node,
-                lambda: _there(self._watching),
-                lambda: _there(self._history),
+                lambda: _require_started(self._watching),
+                lambda: _require_started(self._history),
                 metrics.text,
                 warnings,
             ),
-            ActionHandlers(lambda: _there(self.node), config.actions),
+            ActionHandlers(lambda: _require_started(self.node), config.actions),
             OpenApiHandlers(ROUTES),
             Page(),
             pages,
@@ -170,7 +170,7 @@ class NodeHttp:
             await self._server.close()
 
     def _clerk(self, by: Principal) -> Store:
-        return by.store(_there(self.node).clerk)
+        return by.store(_require_started(self.node).clerk)
 
     def _is_protected(self) -> bool:
         keeper = self._logins.keeper
@@ -190,7 +190,7 @@ class NodeHttp:
         )
 
 
-def _there(part: T | None) -> T:
+def _require_started(part: T | None) -> T:
     """Return a component of the node, or raise `Problem` if the node is still starting."""
     if part is None:
         raise not_ready("the node is starting")

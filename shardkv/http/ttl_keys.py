@@ -58,7 +58,7 @@ class TtlHandlers:
         life = await self._clerk(asked.by).life(key, timeout=timeout)
         if not life.version:
             raise Problem(404, "key-not-found", ABSENT)
-        return _told(None if life.left_ms is None else life.left_ms / 1000)
+        return _ttl_reply(None if life.left_ms is None else life.left_ms / 1000)
 
     async def put(self, asked: RequestContext) -> Reply:
         """Set the key's TTL, replacing any existing TTL."""
@@ -68,7 +68,7 @@ class TtlHandlers:
         ttl: float = fields["ttl"]
         if not await self._clerk(asked.by).expire(key, ttl, timeout=timeout):
             raise Problem(404, "key-not-found", ABSENT)
-        return _told(ttl)
+        return _ttl_reply(ttl)
 
     async def delete(self, asked: RequestContext) -> Reply:
         """Remove the key's TTL."""
@@ -77,7 +77,7 @@ class TtlHandlers:
         await asked.body.read(JSON_BODY_BYTES_MAX)
         if not await self._clerk(asked.by).persist(key, timeout=timeout):
             raise Problem(404, "key-not-found", ABSENT)
-        return _told(None)
+        return _ttl_reply(None)
 
     async def renew(self, asked: RequestContext) -> Reply:
         """Reset the TTL of each key to its full duration."""
@@ -96,7 +96,7 @@ def _key_of(asked: RequestContext) -> tuple[bytes, float]:
     return key, timeout
 
 
-def _told(seconds: float | None) -> Reply:
+def _ttl_reply(seconds: float | None) -> Reply:
     return json_reply({"ttl": seconds})
 
 

@@ -164,7 +164,7 @@ class Accounts:
         self.logins = dict.fromkeys(("ok", "wrong", "slowed"), 0)
         self._open: dict[Credential, Account] = {}
         self._opening: dict[Credential, asyncio.Future[Account | None]] = {}
-        self._keepers: dict[asyncio.Task[None], None] = {}
+        self._account_tasks: dict[asyncio.Task[None], None] = {}
         self._helpers = ScriptWorkerPool(enabled=scripts)
         self._audience = SubscriberCounts()
         self._passwords = PasswordChecker(aside, _now, rng.randbytes(32))
@@ -244,13 +244,13 @@ class Accounts:
             if len(self._opening) >= ACCOUNTS_MAX:
                 raise Overloaded(f"too many concurrent logins (limit: {ACCOUNTS_MAX})")
             opening = self._opening[credential] = asyncio.get_running_loop().create_future()
-            opening.add_done_callback(_seen)
-            task = asyncio.ensure_future(self._keep(credential, opening))
-            self._keepers[task] = None
-            task.add_done_callback(self._keepers.pop)
+            opening.add_done_callback(_consume_exception)
+            task = asyncio.ensure_future(self._run_account(credential, opening))
+            self._account_tasks[task] = None
+            task.add_done_callback(self._account_tasks.pop)
         return await asyncio.shield(opening)
 
-    async def _keep(
+    async def _run_account(
         self, credential: Credential, opening: "asyncio.Future[Account | None]"
     ) -> None:
         """Open an account, monitor it while it is in use, and then close it."""
@@ -277,15 +277,15 @@ class Accounts:
             )
             account = Account(access, who, runner, self._rng, self._audience)
             stack.push_async_callback(account.close)
-            self._note(credential, account)
+            self._register(credential, account)
             opening.set_result(account)
             try:
                 await self._watch_session(account)
             finally:
-                self._note(credential, None)
-            await _sent_away(account)
+                self._register(credential, None)
+            await _close_connections(account)
 
-    def _note(self, credential: Credential, account: Account | None) -> None:
+    def _register(self, credential: Credential, account: Account | None) -> None:
         """Register an account, or remove it if None, and split the value cache evenly again."""
         if account is None:
             del self._open[credential]
@@ -325,13 +325,13 @@ class Accounts:
             account.who = who
 
     async def close(self) -> None:
-        for task in self._keepers:
+        for task in self._account_tasks:
             task.cancel()
-        await asyncio.gather(*self._keepers, return_exceptions=True)
+        await asyncio.gather(*self._account_tasks, return_exceptions=True)
         await self._helpers.close()
 
 
-async def _sent_away(account: Account) -> None:
+async def _close_connections(account: Account) -> None:
     """Close an account's connections, as Redis does when a user is deleted.
 
     In-flight commands get their replies first, because clients retry any command that a broken
@@ -349,7 +349,7 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def _seen(work: "asyncio.Future[Account | None]") -> None:
+def _consume_exception(work: "asyncio.Future[Account | None]") -> None:
     """Retrieve the future's exception, because all its waiters may have been canceled."""
     if not work.cancelled():
         work.exception()

@@ -114,7 +114,7 @@ class CommandBatcher:
                 if seconds := self.runner.pace.pause(lane[0].names):
                     await asyncio.sleep(seconds)
                 _fill(some, lane, is_whole=True)
-                await self._carry_out(some, lane)
+                await self._run_round(some, lane)
                 self._release(some)
                 some = []
                 if lane:
@@ -132,7 +132,7 @@ class CommandBatcher:
                 if not self._uses[name]:
                     del self._uses[name], self._lanes[name]
 
-    async def _carry_out(self, taken: list[Request], lane: deque[Request]) -> None:
+    async def _run_round(self, taken: list[Request], lane: deque[Request]) -> None:
         """Run one round. After a conflict, the retry includes newly queued requests."""
         is_whole = any(each.is_whole for each in taken)
         some: list[Request] = []
@@ -161,7 +161,7 @@ class CommandBatcher:
             return
         # Bisect, so that an error affects only the request that caused it.
         for half in (some[: len(some) // 2], some[len(some) // 2 :]):
-            await self._carry_out(half, deque())
+            await self._run_round(half, deque())
 
     async def close(self) -> None:
         await cancel_and_wait(*self._tasks)

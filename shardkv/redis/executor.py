@@ -96,7 +96,7 @@ class CommandExecutor:
         self._audience = audience
         self._stamps = MessageIdGenerator(kv.rng)
         self._time = asyncio.get_running_loop().time
-        self._chores: set[asyncio.Task[None]] = set()
+        self._background_tasks: set[asyncio.Task[None]] = set()
         self.remembered = ValueCache()
         self.pace = ContentionBackoff(self._time)
         self.on_commit: Callable[[Sequence[bytes]], None] = lambda names: None
@@ -148,7 +148,7 @@ class CommandExecutor:
                     await self._read(ran.missing, seen, trials)
                     continue
                 now = None
-                if watched and _was_made(watched, seen):
+                if watched and _was_created(watched, seen):
                     return None
                 answers, checks, rows = ran.answers, ran.checks, ran.rows
                 writes, later = _now_and_later(ran.writes)
@@ -167,7 +167,7 @@ class CommandExecutor:
                 if done is not None:
                     if rows is not None:
                         self.remembered.keep_all(rows.left(writes, done.versions), rows.now)
-                    self._tidy(writes, later)
+                    self._collect_segments(writes, later)
                     names = _contended((), writes)
                     self.pace.won(names, begun)
                     self.on_commit(names)
@@ -180,12 +180,12 @@ class CommandExecutor:
                     await self._bump_version(lost, trials)
                     knocked = self._time()
                 else:
-                    await self._next_try(_contended(checks, writes), trials, self._time() - begun)
+                    await self._back_off(_contended(checks, writes), trials, self._time() - begun)
                 calls = calls if anew is None else anew()
         finally:
             self._kv.turns.leave(trials.turn)
 
-    def _tidy(self, writes: Sequence[Written], dropped: Sequence[bytes]) -> None:
+    def _collect_segments(self, writes: Sequence[Written], dropped: Sequence[bytes]) -> None:
         """Delete the segments that a commit left behind.
 
         When a list has just been segmented, also garbage-collect the segments of earlier lists at
@@ -204,7 +204,7 @@ class CommandExecutor:
 
     def _start_background_task(self, work: Coroutine[Any, Any, None]) -> None:
         def end(task: "asyncio.Task[None]") -> None:
-            self._chores.discard(task)
+            self._background_tasks.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
                 log.warning(
                     "failed to delete unused list segments; the next garbage collection will "
@@ -213,7 +213,7 @@ class CommandExecutor:
                 )
 
         task = asyncio.ensure_future(work)
-        self._chores.add(task)
+        self._background_tasks.add(task)
         task.add_done_callback(end)
 
     async def _bump_version(self, name: bytes, trials: RetryPolicy) -> None:
@@ -232,7 +232,7 @@ class CommandExecutor:
                 [Version(name)], [Append(name, b"", None, KEEP)], timeout=trials.left
             )
 
-    async def _next_try(self, names: Sequence[bytes], trials: RetryPolicy, took: float) -> None:
+    async def _back_off(self, names: Sequence[bytes], trials: RetryPolicy, took: float) -> None:
         """Back off after a failed commit that took `took` seconds.
 
         The backoff does not grow, because a competing gateway leaves only short gaps
@@ -273,7 +273,7 @@ class CommandExecutor:
         return rows.ran(execute_calls(calls, rows), watched or {})
 
     async def close(self) -> None:
-        await cancel_and_wait(*self._chores)
+        await cancel_and_wait(*self._background_tasks)
         await self._scripts.close()
 
     def _cached_rows(self, calls: Sequence[Call]) -> dict[bytes, ReadRow]:
@@ -313,7 +313,7 @@ class CommandExecutor:
         except VersionMismatch as lost:
             name = _name(writes[lost.operation or 0].key)
         else:
-            await self._see_messages(checks, stamped)
+            await self._await_messages(checks, stamped)
             return done, b""
         self.pace.lost(name)
         return None, name
@@ -323,7 +323,7 @@ class CommandExecutor:
             return write
         return write._replace(key=_name(write.key) + self._stamps.next(self._clock()))
 
-    async def _see_messages(self, checks: Sequence[Version], writes: Sequence[Written]) -> None:
+    async def _await_messages(self, checks: Sequence[Version], writes: Sequence[Written]) -> None:
         """Wait until the published messages are applied, to preserve their order.
 
         A cross-group transaction returns before all participants have applied their writes, so the
@@ -450,7 +450,7 @@ async def _not_listed(name: bytes) -> ReadRow:
     raise ErrorReply("ERR listing keys is not supported in this context")
 
 
-def _was_made(watched: Mapping[bytes, int], seen: Mapping[bytes, ReadRow]) -> bool:
+def _was_created(watched: Mapping[bytes, int], seen: Mapping[bytes, ReadRow]) -> bool:
     """Return whether the run read a key that did not exist when it was watched.
 
     The key could be deleted again before the commit. Its version check would then pass, and results

@@ -59,14 +59,17 @@ def begin(
         if call.name in TTL_COMMANDS:
             life = kv.asked_life(name)
             return PendingCall(
-                life, lambda row: _shown(call, name, b"" if row.version else None, row, clock)
+                life,
+                lambda row: _reply_from_read(call, name, b"" if row.version else None, row, clock),
             )
         if remembered.look(name) is not None:
             return PendingCall(
-                kv.asked_life(name), lambda life: _known(call, name, life, clock, remembered)
+                kv.asked_life(name),
+                lambda life: _reply_from_cache(call, name, life, clock, remembered),
             )
         return PendingCall(
-            kv.asked(name), lambda row: _shown(call, name, row.value, row, clock, remembered)
+            kv.asked(name),
+            lambda row: _reply_from_read(call, name, row.value, row, clock, remembered),
         )
     if (known := remembered.look(name)) is not None and is_long(known.row.data):
         return None  # Only the slow path cleans up a list's segments.
@@ -75,7 +78,7 @@ def begin(
             kv.asked_put(name, checked_value(call.args[1])), _ok
         )
     else:
-        begun = _written(kv, call, name, clock)
+        begun = _begin_write(kv, call, name, clock)
     if begun is not None:
         # Invalidate the cache, because a TTL change does not change the version.
         remembered.take(name)
@@ -106,7 +109,7 @@ def _ok(_: object) -> Reply:
     return OK
 
 
-def _shown(
+def _reply_from_read(
     call: Call,
     name: bytes,
     data: bytes | None,
@@ -119,10 +122,10 @@ def _shown(
     seen = (
         A_FILE if is_head(data) else ReadRow(data, row.version, expiry_from_ttl(row.left_ms, now))
     )
-    return _made(call, name, seen, now, remembered)
+    return _run_on_row(call, name, seen, now, remembered)
 
 
-def _known(
+def _reply_from_cache(
     call: Call, name: bytes, life: TtlResult, clock: Callable[[], float], remembered: ValueCache
 ) -> Reply:
     """Return the command's reply for a cached row, if its version is still current."""
@@ -131,10 +134,10 @@ def _known(
         raise NeedsSlowPath
     now = clock()
     row = known.row._replace(ends=expiry_from_ttl(life.left_ms, now))
-    return _made(call, name, row, now, remembered)
+    return _run_on_row(call, name, row, now, remembered)
 
 
-def _made(
+def _run_on_row(
     call: Call, name: bytes, seen: ReadRow, now: float, remembered: ValueCache | None
 ) -> Reply:
     rows = Rows({name: seen}, now, remembered.piece if remembered else lambda name: None)
@@ -146,7 +149,9 @@ def _made(
     return answer
 
 
-def _written(kv: Clerk, call: Call, name: bytes, clock: Callable[[], float]) -> PendingCall | None:
+def _begin_write(
+    kv: Clerk, call: Call, name: bytes, clock: Callable[[], float]
+) -> PendingCall | None:
     """Start a write that needs an asyncio task, or return None if it has no fast path."""
     args = call.args
     if call.name in ADDITIONS:

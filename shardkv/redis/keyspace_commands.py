@@ -103,9 +103,9 @@ class KeyspaceScanner:
             for row in rows
             if matches(row.key[cut:]) and (not kind or type_of_data(row.value or b"") == kind)
         ]
-        return [b"%d" % self._noted(after), found]
+        return [b"%d" % self._new_cursor(after), found]
 
-    def _noted(self, after: bytes) -> int:
+    def _new_cursor(self, after: bytes) -> int:
         """Return a new cursor that resumes after this key, or 0 at the end of the scan."""
         if not after:
             return 0

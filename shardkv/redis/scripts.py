@@ -73,10 +73,10 @@ class Scripts:
         Raises:
             ErrorReply: The commands took too long, or cannot run as one transaction.
         """
-        request = encode_calls([self._spelled(call) for call in calls], seen, now, watched)
+        request = encode_calls([self._resolve_hash(call) for call in calls], seen, now, watched)
         return decode_result(await self._helpers.ask(self._user, request))
 
-    def _spelled(self, call: Call) -> Call:
+    def _resolve_hash(self, call: Call) -> Call:
         """Update the script cache for a command, and replace a script's hash with its source."""
         if call.name in ("eval", "eval_ro"):
             self._remember(call.args[0])

@@ -72,11 +72,11 @@ async def find_orphans(kv: Clerk, prefix: bytes) -> list[bytes]:
     names: list[bytes] = []
     for home, numbers in homes.items():
         with suppress(IsAFile):  # A file cannot be an owner record.
-            names += await _left_at(kv, home, numbers)
+            names += await _orphans_of(kv, home, numbers)
     return names
 
 
-async def _left_at(kv: Clerk, home: bytes, numbers: Sequence[int]) -> list[bytes]:
+async def _orphans_of(kv: Clerk, home: bytes, numbers: Sequence[int]) -> list[bytes]:
     said = await kv.get_living(home)
     value = None
     if said.value:

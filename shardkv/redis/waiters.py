@@ -63,14 +63,14 @@ class _Waiter:
 
     def wake(self) -> None:
         self.is_due = True
-        self._ring()
+        self._notify()
 
     def end(self) -> None:
         """Stop waiting. An attempt that is in flight can still succeed."""
         self.is_over = True
-        self._ring()
+        self._notify()
 
-    def _ring(self) -> None:
+    def _notify(self) -> None:
         bell, self.bell = self.bell, None
         if bell is not None and not bell.done():
             bell.set_result(None)
@@ -156,7 +156,7 @@ class Waiters:
         if self._yield_to_earlier_waiters(waiter):
             await asyncio.sleep(0)
         before = next(self._count)
-        found = await self._look(waiter)
+        found = await self._attempt(waiter)
         if not isinstance(found, WouldBlock):
             return found
         waiter.call = waiter.call._replace(args=found.again, look=BlockingAttempt.AGAIN)
@@ -180,7 +180,7 @@ class Waiters:
                 continue
             waiter.is_due = False
             try:
-                found = await self._look(waiter)
+                found = await self._attempt(waiter)
             except ShardKVError as error:
                 waiter.is_due = True
                 if not (isinstance(error, Unavailable | Overloaded) and error.retriable):
@@ -197,7 +197,7 @@ class Waiters:
                     return found
         return waiter.empty
 
-    async def _look(self, waiter: _Waiter) -> Reply:
+    async def _attempt(self, waiter: _Waiter) -> Reply:
         """Make one attempt, and return a reply or `WouldBlock`.
 
         Return None if the waiter ended before the attempt started.

@@ -122,13 +122,13 @@ def _expire(rows: Rows, args: Args, unit: bytes, command: str) -> int:
         raise ErrorReply("ERR GT and LT options at the same time are not compatible")
     ends = expiry_time(unit, integer(text), rows.now, command)
     kept = rows.get(key)
-    if kept is None or not _lets(options, kept, ends):
+    if kept is None or not _allows_expiry(options, kept, ends):
         return 0
     rows.put(key, kept.value, ends)
     return 1
 
 
-def _lets(options: set[bytes], kept: CachedRow, ends: float) -> bool:
+def _allows_expiry(options: set[bytes], kept: CachedRow, ends: float) -> bool:
     """Return whether the options allow this new expiry time. No TTL counts as infinite."""
     if kept.ends is None:
         return not options & {b"XX", b"GT"}

@@ -255,7 +255,10 @@ class Interpreter:
         }
         libraries = {
             library.encode(): lua.table_from(
-                {name.encode(): self._guarded(self._plainly(f)) for name, f in functions.items()}
+                {
+                    name.encode(): self._guarded(self._with_conversion(f))
+                    for name, f in functions.items()
+                }
             )
             for library, functions in LIBRARIES.items()
         }
@@ -331,14 +334,14 @@ class Interpreter:
 
         return act
 
-    def _plainly(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def _with_conversion(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap a library function so that it converts its arguments and results for Lua."""
 
         def act(*args: Any) -> Any:
             found = function(*[self._plain(arg) for arg in args])
             if isinstance(found, tuple):
-                return tuple([self._made(each) for each in found])
-            return self._made(found)
+                return tuple([self._plain_to_lua(each) for each in found])
+            return self._plain_to_lua(found)
 
         return act
 
@@ -352,14 +355,14 @@ class Interpreter:
         name, *args = [_word(word) for word in words]
         known = _shown(name).lower()
         if known in OF_CONNECTIONS:
-            return self._told(OF_CONNECTIONS[known](rows, args))
+            return self._reply_to_lua(OF_CONNECTIONS[known](rows, args))
         act, writes = find(known, len(words))
         if writes and not self._may_write:
             raise ErrorReply("ERR Write commands are not allowed from read-only scripts.")
         try:
-            return self._told(act(rows, args))
+            return self._reply_to_lua(act(rows, args))
         except WouldBlock as wait:
-            return self._told(wait.empty)
+            return self._reply_to_lua(wait.empty)
 
     def _set_protocol(self, version: Any) -> None:
         if version not in (2, 3):
@@ -368,7 +371,7 @@ class Interpreter:
 
     # Conversion between Python and Lua
 
-    def _told(self, reply: Reply) -> Any:
+    def _reply_to_lua(self, reply: Reply) -> Any:
         """Convert a command's reply to a Lua value."""
         match reply:
             case None | NullArray():
@@ -394,7 +397,7 @@ class Interpreter:
         return reply
 
     def _list(self, items: Any) -> Any:
-        return self._lua.table_from([self._told(each) for each in items])
+        return self._lua.table_from([self._reply_to_lua(each) for each in items])
 
     def _to_lua_resp3(self, reply: Any) -> Any:
         if isinstance(reply, Pairs):
@@ -402,7 +405,10 @@ class Interpreter:
         if isinstance(reply, SetReply):
             name, found = b"set", dict.fromkeys(reply, True)
         else:
-            name, found = b"map", {key: self._told(each) for key, each in dict(reply).items()}
+            name, found = (
+                b"map",
+                {key: self._reply_to_lua(each) for key, each in dict(reply).items()},
+            )
         return self._lua.table_from({name: self._lua.table_from(found)})
 
     def _plain(self, value: Any, depth: int = 0) -> Any:
@@ -418,11 +424,13 @@ class Interpreter:
             raise ValueError(f"Cannot serialise, excessive depth ({depth + 1})")
         return {key: self._plain(each, depth + 1) for key, each in value.items()}
 
-    def _made(self, value: Any) -> Any:
+    def _plain_to_lua(self, value: Any) -> Any:
         if value is NULL:
             return self._null
         if isinstance(value, dict):
-            return self._lua.table_from({key: self._made(each) for key, each in value.items()})
+            return self._lua.table_from(
+                {key: self._plain_to_lua(each) for key, each in value.items()}
+            )
         return value
 
     def _reply(self, value: Any, depth: int = 0) -> Reply:

@@ -329,14 +329,14 @@ def _range(
     return RangeOptions(between, is_reverse, offset, count, with_scores)
 
 
-def _told(rows: Rows, key: bytes, wanted: RangeOptions) -> Reply:
+def _range_reply(rows: Rows, key: bytes, wanted: RangeOptions) -> Reply:
     found = wanted.of(rows, key)
     return Pairs(found) if wanted.with_scores else [member for member, _ in found]
 
 
 def zrange(rows: Rows, args: Args) -> Reply:
     key, low, high, *words = args
-    return _told(rows, key, _range(low, high, words))
+    return _range_reply(rows, key, _range(low, high, words))
 
 
 def zrangestore(rows: Rows, args: Args) -> Reply:
@@ -351,27 +351,29 @@ def zrevrange(rows: Rows, args: Args) -> Reply:
     key, low, high, *words = args
     if [word.upper() for word in words] not in ([], [b"WITHSCORES"]):
         raise ErrorReply(SYNTAX)
-    return _told(rows, key, RangeOptions(_by_rank(low, high, True), True, with_scores=bool(words)))
+    return _range_reply(
+        rows, key, RangeOptions(_by_rank(low, high, True), True, with_scores=bool(words))
+    )
 
 
 def zrangebyscore(rows: Rows, args: Args) -> Reply:
     key, low, high, *words = args
-    return _told(rows, key, _range(low, high, words, b"BYSCORE"))
+    return _range_reply(rows, key, _range(low, high, words, b"BYSCORE"))
 
 
 def zrevrangebyscore(rows: Rows, args: Args) -> Reply:
     key, high, low, *words = args
-    return _told(rows, key, replace(_range(low, high, words, b"BYSCORE"), is_reverse=True))
+    return _range_reply(rows, key, replace(_range(low, high, words, b"BYSCORE"), is_reverse=True))
 
 
 def zrangebylex(rows: Rows, args: Args) -> Reply:
     key, low, high, *words = args
-    return _told(rows, key, _range(low, high, words, b"BYLEX"))
+    return _range_reply(rows, key, _range(low, high, words, b"BYLEX"))
 
 
 def zrevrangebylex(rows: Rows, args: Args) -> Reply:
     key, high, low, *words = args
-    return _told(rows, key, replace(_range(low, high, words, b"BYLEX"), is_reverse=True))
+    return _range_reply(rows, key, replace(_range(low, high, words, b"BYLEX"), is_reverse=True))
 
 
 def zcount(rows: Rows, args: Args) -> Reply:

@@ -80,7 +80,7 @@ def _ms(rows: Rows) -> int:
     return int(rows.now * 1000)
 
 
-def _told(stream: Stream, ids: Sequence[Id]) -> list[Reply]:
+def _entries_reply(stream: Stream, ids: Sequence[Id]) -> list[Reply]:
     return [[text_of(id), list(stream.entries[id])] for id in ids]
 
 
@@ -275,7 +275,7 @@ def _range(rows: Rows, key: bytes, low: bytes, high: bytes, words: Args, is_reve
         return NULL_ARRAY
     start, stop = stream.between(first, last)
     ids = stream.order[start:stop]
-    return _told(stream, (ids[::-1] if is_reverse else ids)[:count])
+    return _entries_reply(stream, (ids[::-1] if is_reverse else ids)[:count])
 
 
 def xsetid(rows: Rows, args: Args) -> Reply:
@@ -407,7 +407,7 @@ def xread(rows: Rows, args: Args) -> Reply:
         if stream is not None and stream.order and stream.order[-1] > after:
             start, _ = stream.between(next_id(after), LAST)
             stop = None if wanted.count is None else start + wanted.count
-            found.append((key, _told(stream, stream.order[start:stop])))
+            found.append((key, _entries_reply(stream, stream.order[start:stop])))
     return found or NULL_ARRAY
 
 
@@ -481,7 +481,7 @@ def _deliver(
     if not wanted.takes:
         stream.do("XCLAIM", wanted.group, wanted.consumer, now, 1, *map(text_of, ids))
     rows.keep(key, stream)
-    return _told(stream, ids)
+    return _entries_reply(stream, ids)
 
 
 # Consumer groups
@@ -501,11 +501,11 @@ def xgroup(rows: Rows, args: Args) -> Reply:
     if command is None and word != b"HELP":
         raise ErrorReply(_unknown(args[0], "XGROUP"))
     if command is None or not least <= len(args) - 1 <= most:
-        raise ErrorReply(_miscounted(args[0], "xgroup"))
+        raise ErrorReply(_arity_error(args[0], "xgroup"))
     return command(rows, args[1], args[2], args[3:])
 
 
-def _miscounted(word: bytes, command: str) -> str:
+def _arity_error(word: bytes, command: str) -> str:
     return f"ERR wrong number of arguments for '{command}|{_shown(word).lower()}' command"
 
 
@@ -729,7 +729,9 @@ def xclaim(rows: Rows, args: Args) -> Reply:
     if stream.effects:
         rows.keep(key, stream)
     check_steps(sum([len(stream.entries[id]) for id in claimed]))
-    return [text_of(id) for id in claimed] if b"JUSTID" in options else _told(stream, claimed)
+    return (
+        [text_of(id) for id in claimed] if b"JUSTID" in options else _entries_reply(stream, claimed)
+    )
 
 
 def _claim(
@@ -775,7 +777,7 @@ def xautoclaim(rows: Rows, args: Args) -> Reply:
     if claimed or gone:
         rows.keep(key, stream)
     cursor = todo[at] if at < len(todo) else FIRST
-    told = [text_of(id) for id in claimed] if only_ids else _told(stream, claimed)
+    told = [text_of(id) for id in claimed] if only_ids else _entries_reply(stream, claimed)
     return [text_of(cursor), told, gone]
 
 
@@ -789,7 +791,7 @@ def xinfo(rows: Rows, args: Args) -> Reply:
             SimpleString(b"XINFO (CONSUMERS <key> <group> | GROUPS <key> | STREAM <key> [FULL])")
         ]
     if len(args) < 2 + (word == b"CONSUMERS") or word == b"HELP":
-        raise ErrorReply(_miscounted(args[0], "xinfo"))
+        raise ErrorReply(_arity_error(args[0], "xinfo"))
     stream = rows.of(args[1], Stream)
     if stream is None:
         raise ErrorReply(NO_KEY)
@@ -840,7 +842,11 @@ def _about(stream: Stream, words: Args) -> Reply:
         b"recorded-first-entry-id": text_of(stream.first),
     }
     if not words:
-        ends = _told(stream, [stream.order[0], stream.order[-1]]) if stream.order else [None, None]
+        ends = (
+            _entries_reply(stream, [stream.order[0], stream.order[-1]])
+            if stream.order
+            else [None, None]
+        )
         return {
             **told,
             b"groups": len(stream.groups),
@@ -849,7 +855,7 @@ def _about(stream: Stream, words: Args) -> Reply:
         }
     return {
         **told,
-        b"entries": _told(stream, stream.order[: count or None]),
+        b"entries": _entries_reply(stream, stream.order[: count or None]),
         b"groups": [
             _about_group(stream, name, group, count or None)
             for name, group in sorted(stream.groups.items())
