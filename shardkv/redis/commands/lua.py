@@ -108,7 +108,7 @@ function unpack(list, first, last)
 end
 
 local pcall_, rawget = pcall, rawget
-local function caught(is_done, ...)  -- of a failed command its text, as in Redis 7.0
+local function caught(is_done, ...)  -- Return a failed command's error text, as Redis 7.0 does.
     local text = not is_done and type((...)) == 'table' and rawget((...), 'err')
     if text then return false, text end
     return is_done, ...
@@ -137,7 +137,7 @@ local function asked(...)
     if not is_done then
         local level = 3
         local place = getinfo(level, 'Sl')
-        while place and place.source ~= '@user_script' do  -- a tail call
+        while place and place.source ~= '@user_script' do  -- Skip tail calls.
             level = level + 1
             place = getinfo(level, 'Sl')
         end
@@ -181,7 +181,7 @@ function redis.breakpoint() return false end
 
 setmetatable(_G, {
     __index = function(_, name)
-        if name == 'debug' then return nil end  -- lupa asks, and must not fail
+        if name == 'debug' then return nil end  -- lupa looks this up and must not get an error.
         error("Script attempted to access nonexistent global variable '"
             .. tostring(name) .. "'", 2)
     end,
