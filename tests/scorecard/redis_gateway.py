@@ -30,7 +30,8 @@ _ROWS = (
     (
         "Q05", "a waiter does not look again when its watch has begun",
         "waiters.py::test_a_push_between_the_look_and_the_watch_is_found",
-        "waiters", "self._changed([name])  # whatever happened before it began", "pass",
+        "waiters", "self._changed([name])  # Cover any change from before the watch started.",
+        "pass",
     ),
     (
         "Q06", "EXEC does not check keys that were only watched",
