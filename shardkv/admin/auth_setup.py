@@ -29,9 +29,9 @@ log = logging.getLogger("shardkv.access")
 ADMIN: Final = "admin"
 ASK_SECONDS: Final = 2.0
 NO_NODE: Final = (
-    "this cluster has users, so a node must prove that it is one: give it the nodes' secret "
-    "(node_secret_file: a copy of node.secret in another node's directory), or a certificate that "
-    "covers the host of another node"
+    "this cluster requires authentication, so a node must prove its identity: give it the "
+    "node secret (node_secret_file: a copy of node.secret from another node's directory), or "
+    "a certificate that covers the host of another node"
 )
 
 
@@ -96,4 +96,4 @@ async def check_joining(
         await transport.call(Address(address), TABLE, b"", timeout=ASK_SECONDS)
     except RpcError as error:
         if isinstance(error, Refused) and from_rpc_refusal(error) is not None:
-            raise ConfigError(f"{NO_NODE}; {address} does not take what this one has") from None
+            raise ConfigError(f"{NO_NODE}; {address} rejected this node's credentials") from None

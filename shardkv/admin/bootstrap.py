@@ -28,8 +28,8 @@ def too_few_voters_warning(voters: int, nodes: int) -> str:
     if voters >= min(COPIES, nodes):
         return ""
     if voters == 1:
-        return "it has one copy: with that disk its shards would be gone"
-    return f"it has {voters} copies: while one is away, nobody is served"
+        return "with only 1 replica, losing that disk loses the group's data"
+    return f"with only {voters} replicas, the group is unavailable whenever one is down"
 
 
 def under_replication_warning(gid: int, copies: int, wished: int, nodes: int) -> str:
@@ -41,14 +41,16 @@ def under_replication_warning(gid: int, copies: int, wished: int, nodes: int) ->
         nodes: That hold one, or could.
     """
     if not wished and copies < min(COPIES, nodes):
-        found = f"{name_of(gid)} has {copies} of {COPIES} copies"
-        return f"{found}, since nobody has said how many: `shardkv ctl copies {COPIES}`"
+        found = f"{name_of(gid)} has {copies} of {COPIES} replicas"
+        return (
+            f"{found} because no replication factor is set: `shardkv ctl copies {COPIES}` sets it"
+        )
     if copies >= wished:
         return ""
-    found = f"{name_of(gid)} has {copies} of {wished} copies"
+    found = f"{name_of(gid)} has {copies} of {wished} replicas"
     if nodes < wished:
         return f"{found}: add {wished - nodes} node{'s'[: wished - nodes > 1]}"
-    return f"{found}: `shardkv ctl plan` says what is done about it"
+    return f"{found}: `shardkv ctl plan` shows the planned repair"
 
 
 class GroupSpec(NamedTuple):
@@ -101,7 +103,7 @@ def next_step(wish: GroupSpec, seen: Seen) -> BootstrapStep:
     if not any(status.replica(wish.gid) for status in answered.values()):
         if len(answered) < len(seen) or silent:
             absent = silent or [node for node in seen if node not in answered]
-            return Wait(f"{', '.join(absent)} must answer before group {wish.gid} is created")
+            return Wait(f"{', '.join(absent)} must respond before group {wish.gid} can be created")
         return BootstrapGroup(wish.gid, wish.nodes[0])
     found = leader_of(wish.gid, seen)
     if found is None:
@@ -113,12 +115,12 @@ def next_step(wish: GroupSpec, seen: Seen) -> BootstrapStep:
     if orphans:
         return RemoveLearners(wish.gid, leader, tuple(orphans))
     if filling:
-        return Wait(f"{named(filling, 'catches', 'catch')} up in group {wish.gid}")
+        return Wait(f"{named(filling, 'is', 'are')} catching up in group {wish.gid}")
     if not missing:
         return Complete()
     reachable = tuple(node for node in missing if node in answered)
     if not reachable:
-        return Wait(named(missing, "does not answer", "do not answer"))
+        return Wait(named(missing, "is not responding", "are not responding"))
     return AddMembers(wish.gid, leader, reachable)
 
 

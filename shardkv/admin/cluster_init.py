@@ -66,9 +66,14 @@ def new_cluster_file(plan: ClusterOptions, cluster: str) -> ClusterFile:
     replicas = min(REPLICAS_DEFAULT, nodes) if plan.replicas is None else plan.replicas
     base_port = BASE_PORT_DEFAULT if plan.base_port is None else plan.base_port
     if replicas > nodes:
-        raise ConfigError(f"--replicas {replicas} needs as many nodes, there are {nodes}")
+        raise ConfigError(
+            f"--replicas {replicas} requires at least {replicas} nodes, but the cluster has {nodes}"
+        )
     if base_port + PORT_STEP * (nodes - 1) + 2 > 65535:
-        raise ConfigError(f"--base-port {base_port} leaves no room for {nodes} nodes below 65536")
+        raise ConfigError(
+            f"--base-port {base_port} is too high: the ports of {nodes} nodes must all be "
+            "below 65536"
+        )
     names = [f"n{number}" for number in range(1, nodes + 1)]
     groups = count_disjoint_groups(nodes, replicas) if plan.groups is None else plan.groups
     wishes = place_groups(names, groups, replicas)
@@ -124,8 +129,9 @@ def check_options_match(plan: ClusterOptions, found: ClusterFile) -> None:
     for flag, (asked, is_there) in there.items():
         if asked is not None and asked != is_there:
             raise ConfigError(
-                f"{flag} {asked} contradicts the cluster in {plan.data}, founded with {is_there}: "
-                "leave the flag out to resume it, or give another --data"
+                f"{flag} {asked} conflicts with the cluster in {plan.data}, which was created "
+                f"with {is_there}; omit the flag to resume that cluster, or use a different "
+                "--data"
             )
 
 
@@ -147,7 +153,9 @@ class DirectoryLock:
             self._file.close()
             if error.errno not in (errno.EWOULDBLOCK, errno.EAGAIN):
                 raise
-            raise DataInUse(f"{directory}: in use by {by}: `shardkv up` runs there") from error
+            raise DataInUse(
+                f"{directory}: in use by {by}; `shardkv up` is already running there"
+            ) from error
 
     def release(self) -> None:
         self._file.close()
@@ -169,9 +177,10 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
         for name in found.nodes:
             if not node_directory.exists(plan.data / name):
                 raise DataUnusable(
-                    f"{plan.data / name}: the data of node {name} is gone: a node never comes back "
-                    f"empty. Put it back; or take {name} out of the `nodes:` in {existing}, start "
-                    f"again, and replace it (`shardkv init --join`, `shardkv ctl replace {name}`)"
+                    f"{plan.data / name}: the data of node {name} is missing, and a node "
+                    "cannot safely restart without it. Restore the directory, or remove "
+                    f"{name} from `nodes:` in {existing}, start the cluster again and replace "
+                    f"the node (`shardkv init --join`, `shardkv ctl replace {name}`)"
                 )
             check_owner(plan.data / name, name, found.cluster)
         here = with_actual_addresses(with_actual_directories(found, plan.data))
@@ -207,8 +216,9 @@ def check_hinted_handoff(plan: ClusterOptions, found: ClusterFile) -> None:
         text = [] if given is None else given.text
         if set(text.split(",") if isinstance(text, str) else text) != set(plan.keep_writes):
             raise ConfigError(
-                f"--keep-writes is for a new cluster, and {file} says otherwise: set keep_writes "
-                "there, and in the files of the other nodes"
+                f"--hinted-handoff-prefixes applies only to a new cluster, and {file} has a "
+                "different value; set hinted_handoff_prefixes in that file and in the files "
+                "of the other nodes"
             )
 
 
@@ -220,15 +230,15 @@ def check_vacant(directory: Path) -> None:
     """
     if node_directory.exists(directory):
         raise DataUnusable(
-            f"{directory}: holds one node, but a cluster needs a directory of its own. Start the "
-            "cluster with `shardkv up --data NEW_DIRECTORY`, or run that node with "
+            f"{directory}: contains a single node, but a cluster needs its own directory. "
+            "Start the cluster with `shardkv up --data NEW_DIRECTORY`, or run that node with "
             f"`shardkv node --data {shlex.quote(str(directory))}`"
         )
     foreign = sorted(p.name for p in directory.iterdir() if p.name not in (LOCK, f"{FOUNDING}.new"))
     if foreign:
         raise DataUnusable(
-            f"{directory}: not empty ({quoted(foreign[0])} is there) and no cluster: give --data "
-            "an empty or new directory"
+            f"{directory}: not empty (found {quoted(foreign[0])}) and not a cluster directory; "
+            "pass an empty or new directory to --data"
         )
 
 
@@ -271,8 +281,9 @@ def check_owner(directory: Path, name: str, cluster: str) -> None:
     owner = node_directory.identity(directory)
     if (owner.node, owner.cluster.hex()) != (name, cluster):
         raise DataUnusable(
-            f"{directory}: belongs to node {owner.node} of cluster {owner.cluster.hex()}, not to "
-            f"node {name} of cluster {cluster}: put the right directory there; nothing was changed"
+            f"{directory}: belongs to node {owner.node} of cluster {owner.cluster.hex()}, not "
+            f"to node {name} of cluster {cluster}; nothing was changed. Put the correct "
+            "directory in its place"
         )
 
 

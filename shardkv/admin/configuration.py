@@ -47,7 +47,8 @@ class GroupIsElsewhere(ShardKVError):
 
     def __init__(self, gid: int, nodes: Sequence[str]) -> None:
         super().__init__(
-            f"group {gid} exists already, on {', '.join(nodes)}: name those nodes, or another gid"
+            f"group {gid} already exists on {', '.join(nodes)}; specify those nodes, or use "
+            "another group ID"
         )
 
 
@@ -56,8 +57,8 @@ class TooFewCopies(ShardKVError):
 
     def __init__(self, gid: int, risk: str) -> None:
         super().__init__(
-            f"group {gid} as asked for: {risk}. Name {COPIES} nodes; or say --few-copies "
-            '(over HTTP "few_copies": true)'
+            f"group {gid} would be under-replicated: {risk}. Specify {COPIES} nodes, or pass "
+            '--few-copies (over HTTP, "few_copies": true)'
         )
 
 
@@ -112,12 +113,14 @@ async def join(
     view = await client.newest(timeout=left)
     nodes = {str(node): found.client for node, found in view.directory.nodes.items()}
     if len({wish.gid for wish in wishes}) != len(wishes):
-        raise ConfigError("a group is named twice")
+        raise ConfigError("a group is listed more than once")
     for wish in wishes:
         check_join(wish, view, nodes, few_copies=few_copies)
     wishes = missing(wishes, view)
     if not wishes:
-        progress("it is so already")  # asked again, after it was cut off or its answer was lost
+        progress(
+            "nothing to do: the groups have already joined"
+        )  # asked again, after it was cut off or its answer was lost
         return view.config.number
     if thin := few_shards_warning(len(view.config.shards), len(view.config.groups) + len(wishes)):
         progress(thin)
@@ -163,7 +166,9 @@ async def leave(
     view = await client.newest(timeout=deadline - loop.time())
     groups = remaining(gids, view)
     if not groups:
-        progress("it is so already")  # asked again, after an answer that was lost
+        progress(
+            "nothing to do: the groups have already left"
+        )  # asked again, after an answer that was lost
         return view.config.number
     return await client.leave(groups, timeout=deadline - loop.time())
 
@@ -175,12 +180,13 @@ def few_shards_warning(shards: int, groups: int) -> str:
     if shards >= SHARDS_OF_GROUP * groups:
         return ""
     most = least + bool(rest)
-    parts = f"{least}, and one group more makes that uneven"
+    parts = f"{least}, and one more group would make the distribution uneven"
     if rest:
-        parts = f"{least} to {most}, so the fullest has {most * groups / shards:.2f} times the mean"
+        parts = f"{least} to {most}, so the largest has {most * groups / shards:.2f} times the mean"
     return (
-        f"{shards} shards for {groups} groups are few: each owns {parts}. The number is fixed when "
-        f"a cluster is founded: give it {SHARDS_OF_GROUP} or more for each group (`--shards`)"
+        f"{shards} shards are too few to balance {groups} groups well: each group owns "
+        f"{parts}. The shard count is fixed when a cluster is created; allow at least "
+        f"{SHARDS_OF_GROUP} per group (`--shards`)"
     )
 
 
@@ -198,9 +204,9 @@ def remaining(gids: Sequence[int], view: View) -> list[GroupId]:
 def check_join(wish: GroupSpec, view: View, nodes: Mapping[str, str], *, few_copies: bool) -> None:
     """Refuse a wish that cannot come true, before anything is done."""
     if len(dict.fromkeys(wish.nodes)) != len(wish.nodes):
-        raise ConfigError(f"group {wish.gid}: a node is named twice")
+        raise ConfigError(f"group {wish.gid}: a node is listed more than once")
     if not 1 <= len(wish.nodes) <= NODES_OF_GROUP_MAX:
-        raise ConfigError(f"group {wish.gid}: from 1 to {NODES_OF_GROUP_MAX} nodes")
+        raise ConfigError(f"group {wish.gid}: must have 1 to {NODES_OF_GROUP_MAX} nodes")
     for node in wish.nodes:
         if node not in nodes:
             raise UnknownNode(node, sorted(nodes))
@@ -221,7 +227,7 @@ def check_join(wish: GroupSpec, view: View, nodes: Mapping[str, str], *, few_cop
 def joining(wish: GroupSpec, seen: Seen, nodes: Mapping[str, str]) -> JoiningGroup:
     """A grown group as the controller is told of it, with the uuid that the group was born with."""
     found = leader_of(wish.gid, seen)
-    assert found is not None, "a complete group has a leader"
+    assert found is not None, "a complete group must have a leader"
     members = tuple(
         GroupMember(NodeId(member.node), nodes[member.node]) for member in found[1].voters
     )
@@ -254,7 +260,7 @@ async def wait_for_groups(client: ControllerClient, operator: Operator, *, deadl
         if not missing:
             return
         if loop.time() > deadline:
-            raise Unfinished(f"not complete in time: {'; '.join(missing)}")
+            raise Unfinished(f"timed out: {'; '.join(missing)}")
         await asyncio.sleep(PAUSE_SECONDS)
 
 
@@ -275,21 +281,23 @@ def incomplete(view: View, seen: Seen, ours: Sequence[str]) -> list[str]:
             continue
         leader, group = found
         if gid != CONTROLLER and group.config_number == 0:
-            missing.append(f"group {gid} has yet to take up a configuration")
+            missing.append(f"group {gid} has not applied a configuration yet")
         if group.outgoing or group.learners:
-            missing.append(f"group {gid} is changing its members")
+            missing.append(f"group {gid} is changing its membership")
         for member in group.voters:
             if member.node not in ours:
                 continue
             if not _runs(seen[member.node], group):
-                missing.append(f"group {gid}'s replica on {member.node} does not run")
+                missing.append(f"the replica of group {gid} on {member.node} is not running")
             elif not _follows(seen[member.node], gid, leader):
-                missing.append(f"group {gid}'s replica on {member.node} has yet to hear its leader")
+                missing.append(
+                    f"the replica of group {gid} on {member.node} has not heard from its leader yet"
+                )
     for node in ours:
         if NodeId(node) not in view.directory.nodes:
             missing.append(f"{node} is not registered")
         elif not _has_heard(seen[node], view):
-            missing.append(f"{node} has yet to hear of configuration {view.config.number}")
+            missing.append(f"{node} has not received configuration {view.config.number} yet")
     return missing
 
 
@@ -320,13 +328,14 @@ def parse_group(text: str) -> GroupSpec:
     gid, equals, names = text.partition("=")
     if not equals or not gid.isascii() or not gid.isdigit() or len(gid) > 10:
         raise ValueError(
-            "must be GID=NODE,NODE,..., such as 3=n4,n5,n6; for a new node: `shardkv init`"
+            "must be GID=NODE,NODE,..., such as 3=n4,n5,n6; to create a new node, use "
+            "`shardkv init`"
         )
     if not 1 <= int(gid) <= GID_MAX:
-        raise ValueError(f"must name a group's id from 1 to {GID_MAX}")
+        raise ValueError(f"must have a group ID from 1 to {GID_MAX}")
     nodes = tuple(names.split(","))
     if not all(nodes):
-        raise ValueError("names no node between two commas")
+        raise ValueError("must not contain an empty node name")
     return GroupSpec(int(gid), nodes)
 
 

@@ -17,8 +17,8 @@ class NodeCordoned(MembersRefused):
 
     def __init__(self, node: str, state: NodeState) -> None:
         super().__init__(
-            f"node {node} is {state.label} and takes no new replicas or leaderships; choose "
-            f"another node, or run `shardkv ctl uncordon {node}` first"
+            f"node {node} is {state.label} and does not accept new replicas or leadership; "
+            f"choose another node, or run `shardkv ctl uncordon {node}` first"
         )
 
 

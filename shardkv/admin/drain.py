@@ -111,7 +111,7 @@ class Drain:
                 return self._moves.moved
             if self._clock() > self._deadline:
                 raise Unfinished(
-                    f"not complete in time: {trouble or 'replicas are being moved'}; "
+                    f"timed out: {trouble or 'replicas are being moved'}; "
                     f"{still_draining(self._nodes)}"
                 )
             await asyncio.sleep(WAIT_SECONDS if trouble else PAUSE_SECONDS)
@@ -141,7 +141,7 @@ class Drain:
                 what = "uncordoned" if node in directory.nodes else "forgotten"
                 others = [n for n in self._nodes if cluster.states.get(n) is NodeState.DRAINING]
                 rest = f"; {still_draining(others)}" if others else ""
-                raise ChangeAborted(f"the drain was cancelled because {node} was {what}{rest}")
+                raise ChangeAborted(f"the drain was canceled because {node} was {what}{rest}")
         step = self._after_grace(next_drain_step(self._nodes, cluster))
         match step:
             case Complete():

@@ -81,7 +81,7 @@ def planned_moves(nodes: Sequence[str], cluster: Observation) -> tuple[MemberCha
         found = leader_of(gid, cluster.seen)
         if found is None:
             reason = (
-                f"{title(gid)} has no leader, so its members cannot change; see `shardkv status`"
+                f"{title(gid)} has no leader, so its membership cannot change; see `shardkv status`"
             )
             return Refuse(reason, busy=True)
         leader, group = found
@@ -160,7 +160,7 @@ def _group_step(
         if isinstance(to, Refuse):
             return to
         if not _is_running(to, cluster):
-            return Wait(f"{to} does not answer; it is to take the replica of {title(gid)}")
+            return Wait(f"{to}, the target for the replica of {title(gid)}, is not responding")
         avoid = {node for node, state in cluster.states.items() if state is not NodeState.ACTIVE}
         step = next_step(MemberChange(gid, (to,), (away,)), seen, avoid)
     # What is left to refuse, such as too few live voters, can end when a node has restarted.
@@ -179,7 +179,7 @@ def _last_wait(nodes: Sequence[str], cluster: Observation) -> Wait | Complete:
         for gid in groups_of(cluster.seen):
             found = leader_of(gid, cluster.seen)
             if found is not None and found[1].membership_at > found[1].commit:
-                return Wait(f"{title(gid)} is committing a change of members")
+                return Wait(f"{title(gid)} is committing a membership change")
     return Complete()
 
 
@@ -231,7 +231,7 @@ def _no_target(
     reasons = []
     for node in others:
         if node in nodes:
-            reasons.append(f"{node} is also to be drained")
+            reasons.append(f"{node} is also being drained")
         elif (state := cluster.states[node]) is not NodeState.ACTIVE:
             reasons.append(f"{node} is {state.label}")
         elif node in cluster.dead:
@@ -244,7 +244,7 @@ def _no_target(
     idle = [n for n in others if n not in nodes and cluster.states[n] is not NodeState.ACTIVE]
     uncordon = f"run `shardkv ctl uncordon {idle[0]}`, " if idle else ""
     return Refuse(
-        f"no node can take the replica of {title(gid)} on {away}: {why}. To make room, "
+        f"no node can take the replica of {title(gid)} on {away}: {why}. To proceed, "
         f"{uncordon}add a node (`shardkv init --join`), or drop the replica (`shardkv ctl "
         f"remove-replica {gid} {away} --few-copies`)"
     )

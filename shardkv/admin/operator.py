@@ -74,7 +74,9 @@ class UnknownNode(ShardKVError):
     """A node that never registered with the controller."""
 
     def __init__(self, node: str, known: Sequence[str]) -> None:
-        super().__init__(f"no node {quoted(node)}; registered are {', '.join(known) or 'none'}")
+        super().__init__(
+            f"unknown node {quoted(node)}; registered nodes: {', '.join(known) or 'none'}"
+        )
 
 
 class ProgressReporter:
@@ -160,7 +162,7 @@ class Operator:
             return None
         if status.node == node or node == to:
             return status
-        log.debug("%s has the address of %s now, %s", status.node, node, to)
+        log.debug("node %s now has the address of node %s (%s)", status.node, node, to)
         return None
 
     async def grow(
@@ -202,7 +204,7 @@ class Operator:
                     if trouble
                 ]
                 why = "; ".join([*filter(None, [waiting]), *failed])
-                raise Unfinished(f"not complete in time: {why or 'the last step was just taken'}")
+                raise Unfinished(f"timed out: {why or 'the last step has only just been issued'}")
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def pursue(
@@ -241,8 +243,8 @@ class Operator:
                     trouble = await self.attempt(step, seen) or trouble
             if asyncio.get_running_loop().time() > deadline:
                 raise Unfinished(
-                    f"not complete in time: {trouble or 'still under way'}; what has begun goes "
-                    "on by itself, and running it again finishes the rest"
+                    f"timed out: {trouble or 'the change is still in progress'}; steps that "
+                    "have started continue in the background. Run the command again to finish"
                 )
             await asyncio.sleep(PAUSE_SECONDS)
 
@@ -297,7 +299,7 @@ class Operator:
 
     async def _bootstrap_group(self, gid: int, node: str, seen: Seen) -> None:
         status = seen[node]
-        assert status is not None, "a founder that answered"
+        assert status is not None, "the bootstrap node must have responded"
         create = CreateGroup(gid, status.boot)
         await self._ask(self.nodes[node], admin.CREATE_GROUP, create, GroupCreated)
 
@@ -331,11 +333,11 @@ class Operator:
             if isinstance(outcome, BaseException):
                 if not isinstance(outcome, RpcError | admin.BadAdmin):
                     raise outcome
-                log.info("a replica of group %d was not created: %s", gid, outcome)
+                log.info("failed to create a replica of group %d: %s", gid, outcome)
 
     def _uuid(self, gid: int, seen: Seen) -> bytes:
         found = leader_of(gid, seen)
-        assert found is not None, "the step was read off a leader's status"
+        assert found is not None, "the step must come from a leader's status"
         return found[1].uuid
 
     async def _ask(
@@ -353,14 +355,14 @@ def _told(step: AnyStep) -> str:
     """A step as an operator reads it."""
     match step:
         case BeginChange(gid, leader, add, remove):
-            parts = [f"{node} comes in" for node in add]
-            parts += [f"replica {replica} goes" for replica in remove]
-            return f"group {gid}: {leader} begins a change: {', '.join(parts)}"
+            parts = [f"add {node}" for node in add]
+            parts += [f"remove replica {replica}" for replica in remove]
+            return f"group {gid}: starting a membership change on {leader}: {', '.join(parts)}"
         case MoveLeader(gid, leader, to, _):
-            return f"group {gid}: {leader} hands its leadership to {to}"
+            return f"group {gid}: transferring leadership from {leader} to {to}"
         case RemoveLearners(gid, _, replicas):
             numbers = ", ".join(map(str, replicas))
-            return f"group {gid}: learner {numbers} is given up"
+            return f"group {gid}: removing learner {numbers}"
         case _:
             return str(step)
 

@@ -197,7 +197,7 @@ class Relocation:
         self._wishes = await self._client.set_replication_factor(
             partial(decide, found[1]), timeout=left
         )
-        self._progress(f"{title(gid)}: {self._wishes.of(gid)} copies are wished for from now on")
+        self._progress(f"{title(gid)}: the replication factor is now {self._wishes.of(gid)}")
 
     async def transfer(self, gid: int, node: str) -> None:
         """Let a node lead a group.
@@ -313,19 +313,23 @@ class Relocation:
             return False
         seen = await self._operator.observe()
         if seen[node] is not None:
-            raise MembersRefused(f"node {node} answers: stop it first, or it registers again")
+            raise MembersRefused(
+                f"node {node} is still running and would register again; stop it first"
+            )
         gids = groups_on(node, seen)
         if gids:
             names = ", ".join(map(title, gids))
             raise MembersRefused(
-                f"node {node} holds a replica of {names}: replace it, or remove that first"
+                f"node {node} holds a replica of {names}; replace the node or remove its "
+                "replicas first"
             )
         silent = [gid for gid in self._recorded if leader_of(gid, seen) is None]
         for gid in silent:
             if node in self._recorded[gid]:
                 raise MembersRefused(
-                    f"node {node} held a replica of {title(gid)}, which nobody leads: `shardkv ctl "
-                    f"recover plan {gid}` says what is left of it, and how it goes on, or ends"
+                    f"node {node} held a replica of {title(gid)}, which has no leader; run "
+                    f"`shardkv ctl recover plan {gid}` to see which replicas survive and how "
+                    "to recover or abandon the group"
                 )
         return True
 
@@ -340,14 +344,14 @@ class Relocation:
                 return seen
             if asyncio.get_running_loop().time() >= until:
                 raise Unavailable(
-                    f"no node tells of {', '.join(map(title, unseen))}: nothing was moved. Groups "
-                    "that answer can be moved one at a time, as GID:OLD"
+                    f"no node reported on {', '.join(map(title, unseen))}, so nothing was "
+                    "moved. To move the available groups one at a time, use GID:OLD"
                 )
             await asyncio.sleep(PAUSE_SECONDS)
 
     def _check_group(self, gid: int, seen: Seen) -> None:
         if gid not in self._recorded and gid not in groups_of(seen):
-            raise MembersRefused(f"there is no group {gid}")
+            raise MembersRefused(f"group {gid} does not exist")
 
     def _check_known(self, *nodes: str) -> None:
         for node in nodes:

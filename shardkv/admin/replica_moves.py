@@ -94,7 +94,7 @@ def next_step(change: MemberChange, seen: Seen, avoid: Collection[str] = ()) -> 
     if group.outgoing:
         return Wait(f"group {change.gid} is changing its voters")
     if group.membership_at > group.commit:
-        return Wait(f"group {change.gid} is committing a change of members")
+        return Wait(f"group {change.gid} is committing a membership change")
     if group.promote or group.leaving:
         return _under_way(change, leader, group, seen)
     refusal = _impossible(change, group, seen)
@@ -114,8 +114,8 @@ def next_step(change: MemberChange, seen: Seen, avoid: Collection[str] = ()) -> 
             return MoveLeader(change.gid, leader, heir.node, heir.replica)
     if former := [node for node in missing if _holds_former(node, group, seen)]:
         return Refuse(
-            f"{former[0]} holds a replica of a former group {change.gid}, which is silent: "
-            f"`shardkv ctl retire {change.gid} {former[0]}` deletes it, and what it holds"
+            f"{former[0]} holds a stopped replica of a superseded group {change.gid}; run "
+            f"`shardkv ctl retire {change.gid} {former[0]}` to delete the replica and its data"
         )
     if waits := [reason for node in missing if (reason := _not_ready(node, group, seen))]:
         return Wait("; ".join(waits))
@@ -132,11 +132,13 @@ def next_transfer(gid: int, node: str, seen: Seen) -> ReplicaMoveStep:
         return Complete()
     target = next((member for member in group.voters if member.node == node), None)
     if target is None:
-        return Refuse(f"node {node} holds no voter of {title(gid)}: {_named(group.voters)} do")
+        return Refuse(
+            f"node {node} is not a voter of {title(gid)}; the voters are {_named(group.voters)}"
+        )
     if not _lives(target, group, seen):
-        return Refuse(f"node {node} does not run its replica of {title(gid)}")
+        return Refuse(f"node {node} is not running its replica of {title(gid)}")
     if group.outgoing or group.promote or group.leaving:
-        return Wait(f"group {gid} is changing its members")
+        return Wait(f"group {gid} is changing its membership")
     return MoveLeader(gid, leader, node, target.replica)
 
 
@@ -144,7 +146,7 @@ def outline_transfer(gid: int, node: str, seen: Seen) -> list[str]:
     """What will be done so that `node` leads the group, in sentences; for `--dry-run`."""
     match next_transfer(gid, node, seen):
         case MoveLeader(_, leader, to, _):
-            return [f"{title(gid)}: hand the leadership from {leader} to {to}"]
+            return [f"{title(gid)}: transfer leadership from {leader} to {to}"]
         case Refuse(reason) | Wait(reason) as step:
             how = "refused" if isinstance(step, Refuse) else "wait"
             return [f"{title(gid)}: {how}: {reason}"]
@@ -157,18 +159,18 @@ def next_wait(seen: Seen) -> ReplicaMoveStep:
     node may be stopped."""
     silent = [node for node, status in seen.items() if status is None or status.state != "running"]
     if silent:
-        return Wait(named(silent, "does not answer", "do not answer"))
+        return Wait(named(silent, "is not responding", "are not responding"))
     for gid in groups_of(seen):
         found = leader_of(gid, seen)
         if found is None:
             return Wait(f"group {gid} has no leader")
         group = found[1]
         if group.outgoing or group.promote or group.leaving:
-            return Wait(f"group {gid} is changing its members")
+            return Wait(f"group {gid} is changing its membership")
         for member in group.voters:
             held = _held(member.node, gid, seen)
             if held is None or not _lives(member, group, seen):
-                return Wait(f"the replica of group {gid} on {member.node} does not run")
+                return Wait(f"the replica of group {gid} on {member.node} is not running")
             if held.applied + LAG_ENTRIES_MAX < group.commit:
                 return Wait(_progress(member, group, seen))
     return Complete()
@@ -213,7 +215,11 @@ def check_quorum_risk(voters: Sequence[MemberStatus], group: ReplicaStatus, seen
 def quorum_risk(voters: int, alive: int) -> str:
     """Why a group must not be left with so many voters, so many of them alive; "" if it may be."""
     needed = voters // 2 + 1
-    return "" if alive >= needed else f"would leave {alive} of {voters} alive, and {needed} decide"
+    return (
+        ""
+        if alive >= needed
+        else f"the change would leave {alive} of {voters} voters alive, below the quorum of {needed}"
+    )
 
 
 def title(gid: int) -> str:
@@ -224,7 +230,7 @@ def title(gid: int) -> str:
 def _without_leader(gid: int, seen: Seen) -> ReplicaMoveStep:
     if gid in groups_of(seen) or None in seen.values():
         return Wait(f"group {gid} has no leader")
-    return Refuse(f"there is no group {gid}")
+    return Refuse(f"group {gid} does not exist")
 
 
 def _under_way(
@@ -246,11 +252,11 @@ def _under_way(
     if not departing and not change.departing and wished < arriving:  # healing adds several
         filling, ours = [member for member in filling if member.node in wished], True
     if not ours:
-        parts = [f"{node} arrives" for node in sorted(arriving)]
-        parts += [f"{node} departs" for node in sorted(departing)]
+        parts = [f"adding {node}" for node in sorted(arriving)]
+        parts += [f"removing {node}" for node in sorted(departing)]
         return Refuse(
-            f"another change of {title(change.gid)} is under way ({', '.join(parts)}): try again "
-            "when it is done",
+            f"another membership change of {title(change.gid)} is in progress "
+            f"({', '.join(parts)}); retry when it has finished",
             busy=True,
         )
     orphans = tuple(member.replica for member in filling if _is_orphan(member, group, seen))
@@ -266,34 +272,38 @@ def _impossible(change: MemberChange, group: ReplicaStatus, seen: Seen) -> Refus
     there = voters | {member.node for member in group.learners}
     for node in (*change.arriving, *change.departing):
         if node not in seen and node not in there:
-            return Refuse(f"there is no node {node}")
+            return Refuse(f"unknown node {node}")
     missing = _missing(change, group, seen)
     leaving = {member.node for member in _leaving(change, group, seen)}
     if change.arriving and not missing and leaving:
         names = ", ".join(change.arriving)
-        return Refuse(f"{names} holds a replica of {title(change.gid)} already: name another node")
+        return Refuse(
+            f"{names} already holds a replica of {title(change.gid)}; choose another node"
+        )
     if missing and change.departing and not there & set(change.departing):
         names = ", ".join(change.departing)
-        return Refuse(f"{names} holds no replica of {title(change.gid)} that could be replaced")
+        return Refuse(f"{names} has no replica of {title(change.gid)} to replace")
     staying = [member for member in group.voters if member.node not in leaving]
     count = len(staying) + len(missing)
     if not missing and not leaving:
         return None
     if count < 1:
         only = ", ".join(sorted(leaving))
-        return Refuse(f"{only} holds the last replica of {title(change.gid)}")
+        return Refuse(f"cannot remove the last replica of {title(change.gid)}, which is on {only}")
     if count > VOTERS_MAX:
-        return Refuse(f"{title(change.gid)} would have {count} replicas, {VOTERS_MAX} are allowed")
+        return Refuse(
+            f"{title(change.gid)} would have {count} replicas, but the limit is {VOTERS_MAX}"
+        )
     alive = sum(_lives(member, group, seen) for member in staying)
     reason = quorum_risk(count, alive + len(missing))  # newcomers have caught up before they count
     if reason:
         dead = [member.node for member in staying if not _lives(member, group, seen)]
-        return Refuse(f"{reason} in {title(change.gid)}: {', '.join(dead)} must come back first")
+        return Refuse(f"{title(change.gid)}: {reason}; bring {', '.join(dead)} back first")
     risk = too_few_voters_warning(count, len(seen)) if count < len(group.voters) else ""
     if risk and not change.few_copies:
         return Refuse(
-            f"{title(change.gid)} as asked for: {risk}. `shardkv ctl replace` moves a replica "
-            "elsewhere; --few-copies takes it away all the same"
+            f"{title(change.gid)} would be under-replicated: {risk}. Use `shardkv ctl replace` "
+            "to move the replica instead, or pass --few-copies to remove it anyway"
         )
     return None
 
@@ -352,19 +362,22 @@ def _is_orphan(member: MemberStatus, group: ReplicaStatus, seen: Seen) -> bool:
 def _progress(member: MemberStatus, group: ReplicaStatus, seen: Seen) -> str:
     held = _held(member.node, group.gid, seen)
     if held is None:
-        return f"{member.node} does not answer; it was to catch up in group {group.gid}"
+        return f"{member.node} is not responding and has not caught up in group {group.gid}"
     if held.stopped:
         return f"the replica of group {group.gid} on {member.node} has stopped: {held.stopped}"
-    return f"{member.node} catches up in group {group.gid}: {held.applied} of {group.commit}"
+    return (
+        f"{member.node} is catching up in group {group.gid}: {held.applied} of {group.commit} "
+        "entries"
+    )
 
 
 def _not_ready(node: str, group: ReplicaStatus, seen: Seen) -> str:
     """Why a node cannot take a replica in now; "" if it can."""
     status: NodeStatus | None = seen.get(node)
     if status is None or status.state != "running":
-        return f"{node} does not answer"
+        return f"{node} is not responding"
     if status.replica(group.gid) is not None:
-        return f"{node} has yet to drop the replica of group {group.gid} that it held before"
+        return f"{node} has not deleted its previous replica of group {group.gid} yet"
     return ""
 
 
@@ -379,7 +392,7 @@ def _heir(staying: Sequence[MemberStatus], group: ReplicaStatus, seen: Seen) -> 
     for member in sorted(staying, key=lambda member: member.node):
         if _lives(member, group, seen):
             held = _held(member.node, group.gid, seen)
-            assert held is not None, "a replica that lives"
+            assert held is not None, "a live member must have a replica"
             if best is None or held.applied > best[0]:
                 best = (held.applied, member)
     return None if best is None else best[1]
@@ -406,13 +419,16 @@ def outline(change: MemberChange, seen: Seen) -> list[str]:
             return [f"{name}: wait: {reason}"]
         case RemoveLearners(_, _, replicas):
             numbers = ", ".join(map(str, replicas))
-            return [f"{name}: remove learner {numbers}, which never came up", f"{name}: look again"]
+            return [
+                f"{name}: remove learner {numbers}, which never became a voter",
+                f"{name}: check again",
+            ]
         case MoveLeader(_, leader, to, _):
-            assert found is not None, "a leader hands over"
-            lines = [f"{name}: hand the leadership from {leader} to {to}"]
+            assert found is not None, "a leadership transfer requires a leader"
+            lines = [f"{name}: transfer leadership from {leader} to {to}"]
             return [*lines, *_outlined(change, found[1], name)]
         case BeginChange():
-            assert found is not None, "a leader begins"
+            assert found is not None, "a membership change requires a leader"
             return _outlined(change, found[1], name)
 
 
@@ -421,14 +437,14 @@ def _outlined(change: MemberChange, group: ReplicaStatus, name: str) -> list[str
     renewed = sorted(set(change.arriving) & set(change.departing))
     missing = [node for node in change.arriving if node not in voters or node in renewed]
     leaving = sorted(voters & set(change.departing))
-    lines = [f"{name}: create a learner on {node}, and let it catch up" for node in missing]
+    lines = [f"{name}: create a learner on {node} and wait for it to catch up" for node in missing]
     if renewed:
         names = ", ".join(renewed)
-        return [*lines, f"{name}: it votes in the place of the one that {names} has lost"]
+        return [*lines, f"{name}: promote the learner to replace the voter that {names} lost"]
     after = sorted((voters - set(leaving)) | set(missing))
     lines.append(
-        f"{name}: change the voters from {', '.join(sorted(voters))} to "
-        f"{', '.join(after)}, in one joint change"
+        f"{name}: change the voters from {', '.join(sorted(voters))} to {', '.join(after)} by "
+        "joint consensus"
     )
-    lines += [f"{name}: {node} drops its replica, once it runs" for node in leaving]
+    lines += [f"{name}: delete the replica on {node} when that node is running" for node in leaving]
     return lines

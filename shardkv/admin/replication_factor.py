@@ -83,15 +83,14 @@ def spare_node_advice(view: View | None, statuses: Sequence[NodeStatus]) -> str:
     nodes = sorted([*idle, *(one.node for one in others)][:COPIES])
     by_itself = auto_grow_enabled(view.directory)
     if by_itself and len(idle) >= COPIES:
-        how = "holds nothing; it soon gets", "hold nothing; they soon get"
-        return f"{named(idle, *how)} a group, as `shardkv ctl plan` says"
+        how = "has no replicas but will soon get", "have no replicas but will soon get"
+        return f"{named(idle, *how)} a new group; see `shardkv ctl plan`"
     taken = [gid for gid in view.directory.groups if not is_metadata_record(gid)]
     example = f"{max(taken, default=0) + 1}={','.join(nodes)}"
-    share = ", or gets a share once another is full" if by_itself else ""
+    share = ", or take over shards when another node is full" if by_itself else ""
     return (
-        f"{named(idle, 'holds', 'hold')} nothing, and will take the place of a node that dies"
-        f"{share}; "
-        f"`shardkv ctl join {example}` gives work at once"
+        f"{named(idle, 'has', 'have')} no replicas and will replace a node that fails{share}; "
+        f"to assign shards now, run `shardkv ctl join {example}`"
     )
 
 

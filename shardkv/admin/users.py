@@ -79,7 +79,9 @@ def with_new_user(
 ) -> UserTable:
     """With a new user, who has no secret yet."""
     if table.user(tokens.check_name(name)) is not None:
-        raise InvalidArgument(f"there is a user {name} already: `shardkv user set` changes rights")
+        raise InvalidArgument(
+            f"user {name} already exists; use `shardkv user set` to change its permissions"
+        )
     return with_certificates(
         with_permissions(table.with_user(User(name)), name, rights), name, certificates
     )
@@ -88,7 +90,8 @@ def with_new_user(
 def with_user_removed(table: UserTable, name: str) -> UserTable:
     if name == ANYBODY:
         raise InvalidArgument(
-            f"{ANYBODY} is whoever shows nothing, and stays: `shardkv access on` takes its rights"
+            f"{ANYBODY} represents unauthenticated clients and cannot be removed; run `shardkv "
+            "access on` to revoke its permissions"
         )
     return table.without_user(require_user(table, name).name)
 
@@ -98,10 +101,11 @@ def with_permissions(table: UserTable, name: str, rights: UserPermissions) -> Us
     reads, writes = (tuple(dict.fromkeys(some)) for some in (rights.reads, rights.writes))
     if (most := max(len(reads), len(writes))) > PREFIXES_MAX:
         raise InvalidArgument(
-            f"a user reads at most {PREFIXES_MAX} prefixes, and writes as many, not {most}"
+            f"a user is limited to {PREFIXES_MAX} read prefixes and {PREFIXES_MAX} write "
+            f"prefixes, got {most}"
         )
     if (longest := max(map(len, (*reads, *writes)), default=0)) > PREFIX_BYTES_MAX:
-        raise InvalidArgument(f"a prefix has at most {PREFIX_BYTES_MAX} bytes, not {longest}")
+        raise InvalidArgument(f"a prefix is limited to {PREFIX_BYTES_MAX} bytes, got {longest}")
     user = require_user(table, name)
     return table.with_user(user._replace(operates=rights.operates, reads=reads, writes=writes))
 
@@ -111,7 +115,7 @@ def with_certificates(table: UserTable, name: str, certificates: Iterable[str]) 
     names = tuple(dict.fromkeys(certificates))
     if len(names) > CERTIFICATE_NAMES_MAX:
         raise InvalidArgument(
-            f"a user has at most {CERTIFICATE_NAMES_MAX} names in certificates, not {len(names)}"
+            f"a user is limited to {CERTIFICATE_NAMES_MAX} certificate names, got {len(names)}"
         )
     return table.with_user(require_user(table, name)._replace(certificates=names))
 
@@ -143,7 +147,7 @@ def with_password(table: UserTable, name: str, password: str | None) -> UserTabl
 def require_user(table: UserTable, name: str) -> User:
     user = table.user(name)
     if user is None:
-        raise InvalidArgument(f"there is no user {quoted(name)}: see `shardkv user list`")
+        raise InvalidArgument(f"user {quoted(name)} does not exist; see `shardkv user list`")
     return user
 
 
@@ -155,8 +159,8 @@ def _with_secrets(table: UserTable, user: User, held: Iterable[StoredSecret]) ->
     user = user._replace(secrets=tuple(held))
     if len(user.secrets) > SECRETS_MAX:
         raise InvalidArgument(
-            f"a user has at most {SECRETS_MAX} secrets: first `shardkv user token {user.name} "
-            "--drop-old`"
+            f"a user is limited to {SECRETS_MAX} secrets; run `shardkv user token {user.name} "
+            "--drop-old` first"
         )
     return table.with_user(user)
 
@@ -176,25 +180,26 @@ def check_nodes(answers: Answers, table: UserTable) -> None:
         Unfinished: a node is silent.
     """
     if older := [node for node, said in answers.items() if _is_older(said)]:
-        does = "runs an older version: upgrade it" if len(older) == 1 else _RUN_OLDER
+        does = "runs an older version; upgrade it" if len(older) == 1 else _RUN_OLDER
         raise InvalidArgument(f"{', '.join(older)} {does} first")
     heard = {node: said for node, said in answers.items() if isinstance(said, AccessStatus)}
     if silent := [node for node in answers if node not in heard]:
         raise Unfinished(
-            f"nothing was changed: this needs every node, and there is no answer from "
-            f"{', '.join(silent)}. Start it, or `shardkv ctl forget` one that is gone for good"
+            f"nothing was changed: this change requires every node, but {', '.join(silent)} "
+            "did not respond. Start any node that is down, or run `shardkv ctl forget` if it "
+            "is permanently lost"
         )
     _check_secrets(heard)
     by_secret = any(user.operates and user.secrets for user in table.users)
     by_certificate = all(said.asks_certificates for said in heard.values())
     if not (table.anybody.operates or by_secret or by_certificate):
         raise InvalidArgument(
-            "the operators have only certificates, and the nodes ask for none: first `shardkv user "
-            "password NAME`"
+            "no operator could log in: the operators have only certificates, and the nodes do "
+            "not request client certificates; run `shardkv user password NAME` first"
         )
 
 
-_RUN_OLDER: Final = "run an older version: upgrade them"
+_RUN_OLDER: Final = "run an older version; upgrade them"
 
 
 def _check_secrets(heard: Mapping[str, AccessStatus]) -> None:
@@ -203,16 +208,16 @@ def _check_secrets(heard: Mapping[str, AccessStatus]) -> None:
     marks = [said.secret_mark for said in heard.values() if said.secret_mark]
     if not marks:
         raise InvalidArgument(
-            "the nodes could not tell each other from strangers: put the same secret (`openssl "
-            f"rand -hex 32`) into the file {SECRET_FILE} in each node's directory, or name one by "
-            "node_secret_file, and start them again one by one"
+            "the nodes could not authenticate each other; write the same secret (`openssl "
+            f"rand -hex 32`) to {SECRET_FILE} in each node's directory, or set "
+            "node_secret_file, then restart the nodes one at a time"
         )
     usual = max(marks, key=marks.count)
     if others := [node for node, said in heard.items() if said.secret_mark != usual]:
         model = next(node for node in heard if node not in others)
         raise InvalidArgument(
-            f"{', '.join(others)} could not prove to be of this cluster: copy the file "
-            f"{SECRET_FILE} from the directory of {model}, and restart there"
+            f"{', '.join(others)} could not authenticate to the other nodes; copy "
+            f"{SECRET_FILE} from the directory of {model} to each node listed, and restart it"
         )
 
 
@@ -270,7 +275,7 @@ class UserAdmin:
                 version = stored.version
             lagging = await self._spread(version, nodes) if version else ()
             return UserChangeResult(UserIndex(version, table), lagging)
-        raise Unavailable("other changes of the users came first, again and again")
+        raise Unavailable("the user table kept being changed concurrently; retry the command")
 
     async def connected(self) -> dict[str, ConnectedClients | RpcError]:
         """Who is connected to each registered node, by our own protocol."""

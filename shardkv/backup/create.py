@@ -157,7 +157,7 @@ class BackupCreator:
                 await self._open_all(view, seen, sources)
                 self._check_settled(view, sources)
                 if self._whole and await self._stand_still(view, seen, 0.0) != stood:
-                    raise _TryAgain("transactions over several groups were under way")
+                    raise _TryAgain("cross-group transactions were in flight")
                 cuts, reads = cuts + 1, True
                 contents = await self._read_all(view, sources, sink)
                 check_cut(contents)
@@ -177,12 +177,12 @@ class BackupCreator:
                 await self._close_all(sources.values())
             if loop.time() >= deadline:
                 raise BackupFailed(
-                    f"no consistent moment within {settle_seconds:g} s: {reason}. Nothing was "
-                    "written; try again when that has settled, or with a longer --wait"
+                    f"no consistent cut within {settle_seconds:g} s: {reason}. Nothing was "
+                    "written; retry later, or use a longer --wait"
                 )
             if reason != self._told:
                 self._told = reason
-                self._progress(f"waits: {reason}")
+                self._progress(f"waiting: {reason}")
             await asyncio.sleep(PAUSE_SECONDS)
 
     # The cut
@@ -214,11 +214,11 @@ class BackupCreator:
             if stood.waiting:
                 shard, home = stood.waiting[0]
                 raise _TryAgain(
-                    f"shard {shard} of group {gid} waits for shard {home} to say what became of a "
+                    f"shard {shard} of group {gid} is waiting for shard {home} to resolve a "
                     "transaction"
                 )
             if stood.unsettled:
-                raise _TryAgain(f"{stood.unsettled} shards of group {gid} are on their way")
+                raise _TryAgain(f"{stood.unsettled} shards of group {gid} are migrating")
             return stood
         raise _TryAgain(f"group {gid} has no leader")
 
@@ -244,7 +244,7 @@ class BackupCreator:
         """Have a node hold its replica's state of a group: a follower, if one can do it."""
         uuid = b"" if gid == CONTROLLER else view.config.groups[gid].uuid
         found = candidates(seen, gid, uuid, turn)
-        last = "no replica of it answers"
+        last = "no replica responded"
         for node, nodes in found:
             to = Address(self._addresses[node])
             if to in bad:
@@ -269,11 +269,11 @@ class BackupCreator:
             opened = source.opened
             if opened.number != number:
                 raise _TryAgain(
-                    f"group {gid} stands at configuration {opened.number}, not at {number}"
+                    f"group {gid} is at configuration {opened.number} instead of {number}"
                 )
             for shard, phase, other in opened.unsettled:
                 raise _TryAgain(
-                    f"shard {shard} of group {gid} is {phase}, the other end is group {other}"
+                    f"shard {shard} of group {gid} is migrating (phase {phase}, peer group {other})"
                 )
 
     # Reading out
@@ -309,7 +309,9 @@ class BackupCreator:
                 bad.append(source.to)
                 self._progress(f"group {gid}: {source.opened.node} failed: {error}")
                 if self._whole:  # a later state may have the other half of a transaction
-                    raise _TryAgain(f"{source.opened.node} failed while it was read") from None
+                    raise _TryAgain(
+                        f"{source.opened.node} failed while its snapshot was being read"
+                    ) from None
             seen = await self._observe(view)
             other = await self._open(view, seen, gid, len(bad), bad)
             sources[gid] = other

@@ -54,21 +54,23 @@ def check_target(directory: Path) -> Path:
         BackupFailed: something is there.
     """
     if ".." in directory.parts:
-        raise ConfigError(f"{quoted(str(directory))}: a path with '..' is not taken; name it whole")
+        raise ConfigError(
+            f"{quoted(str(directory))}: the path must not contain '..'; use the full path"
+        )
     directory = directory.resolve()
     if not directory.parent.is_dir():
-        raise ConfigError(f"{quoted(str(directory.parent))} is no directory; make it first")
+        raise ConfigError(f"{quoted(str(directory.parent))} is not a directory; create it first")
     if directory.exists():
         if not directory.is_dir():
-            raise BackupFailed(f"{quoted(str(directory))} exists and is no directory")
+            raise BackupFailed(f"{quoted(str(directory))} exists and is not a directory")
         if any(directory.iterdir()):
             raise BackupFailed(
-                f"{quoted(str(directory))} exists and is not empty; nothing was changed. Give a "
-                "new name"
+                f"{quoted(str(directory))} exists and is not empty; nothing was changed. "
+                "Choose a new name"
             )
         if directory.is_mount():  # DIR.partial would lie on another disk, and could not be renamed
             raise BackupFailed(
-                f"{quoted(str(directory))} is where a disk is mounted: name a directory in it"
+                f"{quoted(str(directory))} is a mount point; specify a directory inside it"
             )
     return directory
 
@@ -194,7 +196,8 @@ class BackupWriter:
         for path in left:
             if path.name != manifests.NAME and not path.name.endswith(".rows"):
                 raise BackupFailed(
-                    f"{quoted(str(path))} is no part of a backup: remove {quoted(self._aside.name)}"
+                    f"{quoted(str(path))} is not part of a backup; remove "
+                    f"{quoted(self._aside.name)}"
                 )
         for path in left:
             path.unlink()
@@ -208,7 +211,7 @@ def _locked(aside: Path) -> int:
         os.close(handle)
         if error.errno not in (errno.EWOULDBLOCK, errno.EAGAIN):
             raise
-        raise DataInUse(f"{aside}: another process makes a backup there") from error
+        raise DataInUse(f"{aside}: another process is writing a backup there") from error
     return handle
 
 
@@ -222,18 +225,18 @@ def read_manifest(directory: Path) -> Manifest:
         BackupDamaged: there is no manifest, or it is damaged. `BackupNewer`: it has a later format.
     """
     if not directory.is_dir():
-        raise BackupDamaged(f"{quoted(str(directory))}: no directory, so no backup")
+        raise BackupDamaged(f"{quoted(str(directory))}: not a directory, so not a backup")
     path = directory / manifests.NAME
     try:
         with _opened(path) as file:
             data = file.read(manifests.MANIFEST_BYTES_MAX + 1)
     except FileNotFoundError:
         raise BackupDamaged(
-            f"{quoted(str(directory))}: no manifest, so this is no backup, or one that was never "
-            "finished"
+            f"{quoted(str(directory))}: no manifest found; this is not a backup, or the backup "
+            "never finished"
         ) from None
     if len(data) > manifests.MANIFEST_BYTES_MAX:
-        raise BackupDamaged(f"{quoted(str(path))}: too long for a manifest")
+        raise BackupDamaged(f"{quoted(str(path))}: too large to be a manifest")
     return manifests.decode(data)
 
 
@@ -251,21 +254,23 @@ def verify(
         reader = RowReader(GroupId(group.gid), EntryId(Index(group.index), Term(group.term)))
         for chunk in chunks(directory, group):
             if reader.complete:
-                raise BackupDamaged(f"{group.name}: something follows its last chunk")
+                raise BackupDamaged(f"{group.name}: unexpected data after the last chunk")
             reader.add(chunk)
         if not reader.complete:
-            raise BackupDamaged(f"{group.name}: it ends before its last chunk")
+            raise BackupDamaged(f"{group.name}: the file ends before its last chunk")
         found = contents[GroupId(group.gid)] = reader.contents
         if (found.rows, found.keys, found.sessions) != (group.rows, group.keys, group.sessions):
-            raise BackupDamaged(f"{group.name}: it holds other rows than the manifest counts")
-        progress(f"{group.name}: {group.bytes} bytes, {found.rows} rows, as they were written")
+            raise BackupDamaged(f"{group.name}: the row counts do not match the manifest")
+        progress(f"{group.name}: {group.bytes} bytes, {found.rows} rows, verified")
     check_cut(contents)
     newest = contents[GroupId(0)].config
     if newest is not None and (newest.number, len(newest.shards)) != (
         manifest.config,
         manifest.nshards,
     ):
-        raise BackupDamaged("the manifest names another configuration than its files hold")
+        raise BackupDamaged(
+            "the configuration in the manifest does not match the one in the backup's files"
+        )
     return manifest, contents
 
 
@@ -283,22 +288,24 @@ def chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
     with file:
         size = os.fstat(file.fileno()).st_size
         if size != group.bytes:
-            raise BackupDamaged(f"{group.name}: {size} bytes, and the manifest says {group.bytes}")
+            raise BackupDamaged(
+                f"{group.name}: has {size} bytes, but the manifest says {group.bytes}"
+            )
         digest = hashlib.sha256()
         head = file.read(len(HEADER))
         digest.update(head)
         if head != HEADER:
-            raise BackupDamaged(f"{group.name}: it does not begin as a file of a backup does")
+            raise BackupDamaged(f"{group.name}: invalid backup file header")
         while prefix := file.read(_LENGTH.size):
             length = _LENGTH.unpack(prefix)[0] if len(prefix) == _LENGTH.size else -1
             chunk = file.read(length) if 0 <= length <= CHUNK_BYTES_MAX else b""
             if len(chunk) != length:
-                raise BackupDamaged(f"{group.name}: damaged: a chunk's length is not right")
+                raise BackupDamaged(f"{group.name}: damaged: invalid chunk length")
             digest.update(prefix)
             digest.update(chunk)
             yield chunk
         if digest.hexdigest() != group.sha256:
-            raise BackupDamaged(f"{group.name}: damaged: its hash is not the manifest's")
+            raise BackupDamaged(f"{group.name}: damaged: the hash does not match the manifest")
 
 
 def _opened(path: Path) -> IO[bytes]:
@@ -311,5 +318,5 @@ def _opened(path: Path) -> IO[bytes]:
         raise
     if not stat.S_ISREG(os.fstat(handle).st_mode):
         os.close(handle)
-        raise BackupDamaged(f"{quoted(str(path))} is no regular file")
+        raise BackupDamaged(f"{quoted(str(path))} is not a regular file")
     return os.fdopen(handle, "rb")

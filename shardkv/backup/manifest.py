@@ -93,18 +93,20 @@ def decode(data: bytes) -> Manifest:
     head, newline, body = data.partition(b"\n")
     words = head.split(b" ")
     if not newline or len(words) < 3 or words[0] != _MAGIC or not words[1].isdigit():
-        raise BackupDamaged("the manifest is no shardkv backup's, or its beginning is damaged")
+        raise BackupDamaged(
+            "the manifest does not belong to a shardkv backup, or its header is damaged"
+        )
     if int(words[1][:9]) != FORMAT:
         raise BackupNewer(
-            f"the backup has format {int(words[1][:9])}, this version reads format {FORMAT}: use "
-            "the version that wrote it"
+            f"the backup has format {int(words[1][:9])}, but this version reads format "
+            f"{FORMAT}; use the version that wrote it"
         )
     if hashlib.sha256(body).hexdigest().encode() != words[2]:
-        raise BackupDamaged("the manifest is damaged: its hash does not fit")
+        raise BackupDamaged("the manifest is damaged: its hash does not match")
     try:
         return _checked(json.loads(body))
     except (KeyError, TypeError, ValueError) as error:
-        raise BackupDamaged(f"the manifest's fields do not fit: {error}") from error
+        raise BackupDamaged(f"the manifest has invalid fields: {error}") from error
 
 
 def _checked(content: dict[str, Any]) -> Manifest:
@@ -114,7 +116,7 @@ def _checked(content: dict[str, Any]) -> Manifest:
     groups = tuple(_group(row) for row in rows)
     gids = [group.gid for group in groups]
     if gids[0] != 0 or gids != sorted(set(gids)):
-        raise ValueError("groups must ascend, the controller first")
+        raise ValueError("groups must be in ascending order, starting with the controller")
     return Manifest(
         version=_text(content["version"]),
         made=_text(content["made"]),
@@ -163,11 +165,11 @@ def _number(value: object, least: int = 0) -> int:
 
 def _text(value: object) -> str:
     if not isinstance(value, str) or len(value) > 256:
-        raise TypeError("a text is missing or too long")
+        raise TypeError("a string is missing or too long")
     return value
 
 
 def _hex(value: object, shape: re.Pattern[str]) -> str:
     if not isinstance(value, str) or not shape.fullmatch(value):
-        raise ValueError(f"not in hex: {value!r:.64}")
+        raise ValueError(f"invalid hexadecimal value: {value!r:.64}")
     return value

@@ -59,7 +59,9 @@ def pending_plan(directory: Path) -> RestorePlan | None:
     try:
         fields = json.loads(path.read_bytes())
         if fields["format"] != FORMAT:
-            raise ValueError(f"it has format {fields['format']}, and this version reads {FORMAT}")
+            raise ValueError(
+                f"it has format {fields['format']}, but this version reads format {FORMAT}"
+            )
         groups = tuple(GroupSpec(int(gid), tuple(nodes)) for gid, nodes in fields["groups"])
         return RestorePlan(groups, int(fields["replication_factor"]), bool(fields["grows"]))
     except FileNotFoundError:

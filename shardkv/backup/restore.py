@@ -175,8 +175,8 @@ def restore_to(
         shutil.rmtree(aside, ignore_errors=True)
         if isinstance(error, StorageFailed):
             raise BackupFailed(
-                f"the disk of {quoted(str(data.parent))} is full or fails: nothing was made. Make "
-                "room there, or name another place"
+                f"the disk holding {quoted(str(data.parent))} is full or failing; nothing was "
+                "restored. Free some space, or choose another location"
             ) from error
         raise
     finally:
@@ -184,8 +184,8 @@ def restore_to(
     if access.version:
         count = len(users.table.users) - 1
         progress(
-            f"{count} user{'s'[: count != 1]} with the rights and secrets of then; who was removed "
-            "since is back: see `shardkv user list`"
+            f"restored {count} user{'s'[: count != 1]} with the permissions and credentials in "
+            "the backup, including any user removed since; check `shardkv user list`"
         )
     return file
 
@@ -195,15 +195,16 @@ def _users(access: Access) -> UserIndex:
     try:
         return access_file.users_of(access)
     except InvalidArgument as error:
-        raise BackupDamaged(f"its table of users cannot be read: {error}") from error
+        raise BackupDamaged(f"cannot read the backup's user table: {error}") from error
 
 
 def _settings(manifest: Manifest, progress: Callable[[str], None]) -> Mapping[str, object]:
     """Return the settings for the new nodes, and report them. Raises BackupDamaged."""
     if manifest.settings is None:
         progress(
-            "this backup does not record the nodes' settings: if the old cluster used keep_writes "
-            "or other settings, set them again before you start the new one"
+            "this backup does not record the nodes' settings; if the old cluster used "
+            "hinted_handoff_prefixes or other settings, set them again before you start the "
+            "new one"
         )
         return {}
     try:
@@ -255,8 +256,8 @@ def _names(manifest: Manifest, shape: RestoreOptions, old: Directory) -> tuple[s
     if shape.names is not None:
         if shape.nodes not in (None, len(shape.names)):
             raise ConfigError(
-                f"--nodes {shape.nodes} contradicts the {len(shape.names)} names in --names; "
-                "omit --nodes"
+                f"--nodes {shape.nodes} conflicts with the {len(shape.names)} names in "
+                "--names; omit --nodes"
             )
         if len(set(shape.names)) < len(shape.names) or len(shape.names) > NODES_MAX:
             raise ConfigError(f"--names must list at most {NODES_MAX} names, each only once")
@@ -283,7 +284,9 @@ def _names(manifest: Manifest, shape: RestoreOptions, old: Directory) -> tuple[s
 def _made_aside(aside: Path) -> int:
     """Make or empty the directory to fill, and lock it; returns the lock's descriptor."""
     if aside.is_symlink() or (aside.exists() and not (aside / RESTORING).exists()):
-        raise BackupFailed(f"{quoted(str(aside))} is in the way: remove it")
+        raise BackupFailed(
+            f"{quoted(str(aside))} already exists and is not an unfinished restore; remove it"
+        )
     aside.mkdir(mode=0o700, exist_ok=True)
     lock = os.open(aside / RESTORING, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
@@ -292,7 +295,7 @@ def _made_aside(aside: Path) -> int:
         os.close(lock)
         if error.errno not in (errno.EWOULDBLOCK, errno.EAGAIN):
             raise
-        raise DataInUse(f"{aside}: another process restores there") from error
+        raise DataInUse(f"{aside}: another process is restoring there") from error
     for path in aside.iterdir():
         if path.is_dir():
             shutil.rmtree(path)
@@ -314,7 +317,7 @@ def _fill(
         make_node(aside / name, name, place, file, secret)
         own = aside / name / node_directory.SETTINGS_FILE
         if settings:
-            carried_over = sources.render(settings, "From the cluster that was backed up.")
+            carried_over = sources.render(settings, "Settings restored from the backup.")
             cluster_file.replace_file(own, own.read_text("utf-8") + carried_over)
         cluster_file.replace_file(aside / name / cluster_file.RESTORED, "")
     births = {
@@ -341,7 +344,7 @@ def _fill(
             if gid == CONTROLLER:
                 newest = rewrite_restored_rows(rows, infos, nodes)
             else:
-                assert newest is not None, "a cut with groups has a configuration"
+                assert newest is not None, "a cut with groups must have a configuration"
                 rewrite_group(rows, newest)
 
         asyncio.run(

@@ -95,7 +95,7 @@ class RowReader:
 
     @property
     def contents(self) -> Contents:
-        assert self.complete, "only a whole snapshot is looked at"
+        assert self.complete, "the snapshot must be complete"
         phases = tuple(self._phases)
         directory = Directory(0, self._groups, self._nodes)
         return Contents(
@@ -162,29 +162,31 @@ def check_cut(contents: dict[GroupId, Contents]) -> None:
     newest = contents[GroupId(0)].config
     if newest is None:
         if len(contents) > 1:
-            raise BackupDamaged("groups without a configuration that names them")
+            raise BackupDamaged("the backup has groups but no configuration")
         return
     if tuple(sorted(contents)) != (GroupId(0), *newest.groups):
         raise BackupDamaged(
-            f"configuration {newest.number} names groups {list(newest.groups)}, and there are "
-            f"{sorted(set(contents) - {0})}"
+            f"configuration {newest.number} lists groups {list(newest.groups)}, but the backup "
+            f"has {sorted(set(contents) - {0})}"
         )
     for gid in newest.groups:
         found = contents[gid]
         number = ConfigNumber(0) if found.config is None else found.config.number
         if number != newest.number:
             raise BackupDamaged(
-                f"group {gid} stands at configuration {number}, the controller at {newest.number}"
+                f"group {gid} is at configuration {number}, but the controller is at "
+                f"{newest.number}"
             )
         owned = tuple((shard, Phase.SERVING) for shard in newest.shards_of(gid))
         if found.phases != owned:
             raise BackupDamaged(
-                f"group {gid} serves other shards than configuration {newest.number} gives it"
+                f"group {gid} does not serve exactly the shards that configuration "
+                f"{newest.number} assigns to it"
             )
     parked = newest.shards_of(GroupId(0))
     if parked:
-        raise BackupDamaged(f"shards {list(parked)} belong to no group")
+        raise BackupDamaged(f"shards {list(parked)} are not assigned to any group")
 
 
 async def _never(_: Staging) -> None:
-    raise AssertionError("a snapshot that is only read is not installed")
+    raise AssertionError("a snapshot that is only being read must not be installed")

@@ -122,25 +122,30 @@ class BackupService:
             async with asyncio.timeout(BARRIER_SECONDS):
                 stood = await self._groups.stand_still(gid, question.ms / 1000)
         except (RaftError, TimeoutError) as error:
-            raise Refused("UNAVAILABLE", f"group {gid}: {error or 'no answer in time'}") from None
+            raise Refused("UNAVAILABLE", f"group {gid}: {error or 'timed out'}") from None
         if stood is None:
-            raise Refused("UNAVAILABLE", f"group {gid} is not led from here")
+            raise Refused("UNAVAILABLE", f"this node is not the leader of group {gid}")
         return stood
 
     async def _open(self, question: OpenSnapshot) -> SnapshotOpened:
         gid = GroupId(question.gid)
         replica = self._host.replicas.get(gid)
         if replica is None or replica.stopped_because is not None:
-            raise Refused("NOT_FOUND", f"this node runs no replica of group {gid}")
+            raise Refused("NOT_FOUND", f"this node has no running replica of group {gid}")
         if question.uuid not in (b"", replica.record.uuid):
-            raise Refused("FAILED_PRECONDITION", f"group {gid} has another uuid here")
+            raise Refused(
+                "FAILED_PRECONDITION", f"this node's replica of group {gid} has a different UUID"
+            )
         if len(self._streams) >= STREAMS_MAX:
-            raise Refused("RESOURCE_EXHAUSTED", f"{STREAMS_MAX} states are held already")
+            raise Refused(
+                "RESOURCE_EXHAUSTED",
+                f"this node has reached its limit of {STREAMS_MAX} open snapshots",
+            )
         try:
             async with asyncio.timeout(BARRIER_SECONDS):
                 await self._groups.read_barrier(gid)
         except (RaftError, TimeoutError) as error:
-            raise Refused("UNAVAILABLE", f"group {gid}: {error or 'no answer in time'}") from None
+            raise Refused("UNAVAILABLE", f"group {gid}: {error or 'timed out'}") from None
         if self._host.replicas.get(gid) is not replica or replica.stopped_because is not None:
             raise Refused("UNAVAILABLE", f"the replica of group {gid} has stopped")
         # From here on nothing is awaited: all that the answer says is true at the same moment.
@@ -163,14 +168,19 @@ class BackupService:
     async def _next(self, question: NextChunk) -> bytes:
         stream = self._streams.get(question.stream)
         if stream is None:
-            raise Refused("NOT_FOUND", "no such stream: it was let go, or the node started again")
+            raise Refused(
+                "NOT_FOUND", "unknown stream: it was closed or expired, or the node restarted"
+            )
         if question.number == stream.number + 1:
             chunk = next(stream.chunks, None)
             if chunk is None:
-                raise Refused("OUT_OF_RANGE", "the last chunk was given")
+                raise Refused("OUT_OF_RANGE", "the last chunk was already sent")
             stream.number, stream.chunk = question.number, chunk
         elif question.number != stream.number:
-            raise Refused("FAILED_PRECONDITION", f"chunk {stream.number} was given last")
+            raise Refused(
+                "FAILED_PRECONDITION",
+                f"chunk requested out of order; the last one sent was {stream.number}",
+            )
         stream.timer.cancel()
         stream.timer = asyncio.get_running_loop().call_later(
             IDLE_SECONDS, self._let_go, question.stream

@@ -56,7 +56,7 @@ async def ask(
     try:
         return await answer_of(transport, to, method, kind, question, seconds=seconds)
     except (RpcError, BadAdmin) as error:
-        log.debug("%s does not answer %s: %s", to, method, error)
+        log.debug("%s did not respond to %s: %s", to, method, error)
         return None
 
 

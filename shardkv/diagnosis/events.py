@@ -151,21 +151,21 @@ def local_events(
 
 def silent_event(node: str, *key: int) -> Event:
     """A node does not answer any more."""
-    return _node(node, "silent", "does not answer", *key)
+    return _node(node, "silent", "is not responding", *key)
 
 
 def back_event(node: str, *key: int) -> Event:
     """A node that was silent answers."""
-    return _node(node, "back", "answers again", *key)
+    return _node(node, "back", "is responding again", *key)
 
 
 def disk_event(node: str, what: str, *key: int) -> Event:
     """A node's disk got "full" or "slow", or is "roomy" or "quick" again."""
     words = {
-        "full": f"the disk of {node} is full: it takes no clients' writes",
-        "roomy": f"the disk of {node} has room again",
-        "slow": f"the disk of {node} is slow: it is handed no leadership",
-        "quick": f"the disk of {node} is quick again",
+        "full": f"the disk of {node} is full, so the node rejects client writes",
+        "roomy": f"the disk of {node} has free space again",
+        "slow": f"the disk of {node} is slow, so no leadership is transferred to the node",
+        "quick": f"the disk of {node} is no longer slow",
     }
     return Event(("disk", node, what, *key), "disk", words[what], {"node": node, "is": what})
 
@@ -189,11 +189,11 @@ def _of_node(
     if now is None:
         if before is None:
             return []
-        return [_node(name, "silent", "does not answer", before.boot, before.uptime_ms)]
+        return [_node(name, "silent", "is not responding", before.boot, before.uptime_ms)]
     if before is not None and before.boot != now.boot:
-        return [_node(name, "restarted", "was started again", now.boot)]
+        return [_node(name, "restarted", "has restarted", now.boot)]
     if known and before is None:
-        return [_node(name, "back", "answers again", now.boot, now.uptime_ms)]
+        return [_node(name, "back", "is responding again", now.boot, now.uptime_ms)]
     return [] if known else [_node(name, "seen", f"runs version {now.version}", now.boot)]
 
 

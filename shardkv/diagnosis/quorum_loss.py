@@ -152,8 +152,8 @@ def describe_no_response(nodes: int, command: str) -> str:
         command: What starts all of them.
     """
     if nodes == 1:
-        return f"its one node does not answer: start it ({command})"
-    return f"none of {nodes} nodes answers: start them ({command})"
+        return f"the only node is not responding: start it ({command})"
+    return f"none of the {nodes} nodes is responding: start them ({command})"
 
 
 def _names(gids: Sequence[int]) -> str:
@@ -169,22 +169,25 @@ def _names(gids: Sequence[int]) -> str:
 def _trouble(outage: Outage, commands: Mapping[str, str]) -> str:
     voters, needed = outage.voters, outage.needed
     if outage.leader:
-        return f"{outage.leader} leads it, as others hear, and does not answer here"
+        return (
+            f"other replicas report {outage.leader} as the leader, but it is not responding to "
+            "this client"
+        )
     if not voters:
-        return "no node that answers knows who its voters are"
+        return "no responding node knows the group's voters"
     runs = outage.nodes(VoterState.RUNS)
     if len(runs) >= needed and len(voters) == 1:
-        return "its one node answers, and does not lead yet"
+        return "the only node is responding but is not the leader yet"
     if len(runs) >= needed:
         return (
-            f"{_count(len(runs), len(voters))}, and none leads: they elect a leader just now, or "
-            "do not reach each other at their peer addresses"
+            f"{_count(len(runs), len(voters))}, but there is no leader: either an election is "
+            "in progress, or the nodes cannot reach each other at their peer addresses"
         )
     if unasked := outage.nodes(VoterState.UNASKED):
         return (
-            f"{needed} of its nodes {join_names([node for node, _ in voters], 'and')} must run and "
-            f"reach each other; where {join_names(unasked, 'and')} "
-            f"{'is' if len(unasked) == 1 else 'are'} is not known here"
+            f"a quorum needs {needed} of {join_names([node for node, _ in voters], 'and')} to "
+            "be running and connected; this client has no address for "
+            f"{join_names(unasked, 'or')}"
         )
     return _shortage(outage, commands)
 
@@ -197,8 +200,8 @@ def _shortage(outage: Outage, commands: Mapping[str, str]) -> str:
     if len(runs) + len(silent) == total:
         count = _count(len(runs), total)
     else:  # a node may answer, and its replica not run
-        count = f"{len(runs)} of {total} replicas {'runs' if len(runs) == 1 else 'run'}"
-    words = [f"{count}, {outage.needed} {'is' if outage.needed == 1 else 'are'} needed"]
+        count = f"{len(runs)} of {total} replicas {'is' if len(runs) == 1 else 'are'} running"
+    words = [f"{count}, but a quorum needs {outage.needed}"]
     advice = []
     if starting:
         advice.append(
@@ -208,7 +211,8 @@ def _shortage(outage: Outage, commands: Mapping[str, str]) -> str:
         advice.append(_start(silent, missing - len(starting), commands))
     if len(starting) + len(silent) < missing:
         advice.append(
-            f"the replica on {join_names(stopped, 'and')} does not run (`shardkv status` says why)"
+            f"the replica on {join_names(stopped, 'and')} is not running (see `shardkv status` "
+            "for the reason)"
         )
     return f"{words[0]}: {'; '.join(advice)}"
 
@@ -231,8 +235,12 @@ def _start(silent: Sequence[str], missing: int, commands: Mapping[str, str]) -> 
 
 def _count(answering: int, total: int) -> str:
     if not answering:
-        return "the one node does not answer" if total == 1 else f"none of {total} nodes answers"
-    return f"{answering} of {total} nodes {'answers' if answering == 1 else 'answer'}"
+        return (
+            "the only node is not responding"
+            if total == 1
+            else f"none of the {total} nodes is responding"
+        )
+    return f"{answering} of {total} nodes {'is' if answering == 1 else 'are'} responding"
 
 
 def join_names(names: Sequence[str], word: str) -> str:

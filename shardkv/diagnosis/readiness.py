@@ -42,8 +42,10 @@ def reasons_not_ready(
     if status.state != "running":
         reasons.append(f"the node is {status.state}")
     if status.config_number == 0:
-        reasons.append("no configuration is known yet")
-    reasons += [f"group {gid} counts a replica here that is lost, or yet to come" for gid in owed]
+        reasons.append("no configuration has been received yet")
+    reasons += [
+        f"this node's replica of group {gid} is lost or has not been created yet" for gid in owed
+    ]
     for replica in status.replicas:
         name = f"group {replica.gid}"
         if replica.superseded or replica.gid in tolerated:
@@ -51,13 +53,13 @@ def reasons_not_ready(
         if replica.stopped:
             reasons.append(f"the replica of {name} has stopped: {replica.stopped}")
         elif not replica.leader:
-            reasons.append(f"{name} has no leader that this node knows of")
+            reasons.append(f"{name} has no known leader")
         elif replica.commit - replica.applied > LAG_ENTRIES_MAX:
             reasons.append(
                 f"the replica of {name} is {replica.commit - replica.applied} entries behind"
             )
         elif replica.age_ms > OLD_MS:
-            reasons.append(f"the replica of {name} has yet to catch up with its leader")
+            reasons.append(f"the replica of {name} has not caught up with its leader yet")
     return reasons
 
 

@@ -86,8 +86,8 @@ async def not_served(transport: Transport, config: ShardConfig | None, seen: See
             f"shard{'s'[: len(shards) > 1]} {join_names([str(shard) for shard in shards], 'and')}"
         )
         found = leader_of(gid, seen)
-        assert found is not None, "only groups with a leader are in it"
-        told.append(f"group {gid}, led by {found[0]}, does not serve {which}")
+        assert found is not None, "unserved() returns only groups that have a leader"
+        told.append(f"group {gid}, led by {found[0]}, is not serving {which}")
     leaders = [
         (int(gid), *found)
         for gid in config.groups
@@ -124,12 +124,12 @@ async def _read(
         if reply.status is Status.ANSWERED and isinstance(reply.results[0], Row | Denied):
             return ""
         result = reply.results[0] if reply.results else reply.status
-        why = "no row"
+        why = "unexpected reply"
         if isinstance(result, Answer):
             why = result.code.name
         elif isinstance(result, Status | FailureReason):
             why = result.name
-    return f"group {gid}, led by {node}, does not answer a read ({why})"
+    return f"group {gid}, led by {node}, failed a test read ({why})"
 
 
 def _key_in(shards: Collection[int], nshards: int) -> bytes:

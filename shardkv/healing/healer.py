@@ -141,9 +141,7 @@ class Healer:
         transport.serve(SILENT, rpc_handler(SilentNodes, self._hear))
 
     def start(self) -> None:
-        self._task = start_supervised_task(
-            self._run, "the cluster is no longer mended from this node"
-        )
+        self._task = start_supervised_task(self._run, "self-healing has stopped on this node")
 
     async def close(self) -> None:
         await cancel_and_wait(self._task)
@@ -223,7 +221,7 @@ class Healer:
         log.info("healing: %s", describe(step))
         if isinstance(step, ReplaceReplica | AddVoters | MoveReplica):
             group = self._seen.group(step.gid)
-            assert group is not None, "a step is about a group that was seen"
+            assert group is not None, "a step must refer to an observed group"
             watch.ours[step.gid] = (
                 StartedChange(step.to, (), group.next_id)
                 if isinstance(step, AddVoters)
@@ -285,7 +283,7 @@ class Healer:
                 decide, migrated=migrated, timeout=RECORD_SECONDS
             )
         except ShardCtrlerError as error:
-            log.info("node states were not recorded, and will be retried: %s", error)
+            log.info("failed to record node states, will retry: %s", error)
             return
         for node, state in states_in(after).items():
             if updates.get(node) is state:

@@ -115,7 +115,10 @@ def _relief(groups: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> Leader
                 continue
             gain = loop.busy - max(loop.busy - group.work, other.busy + group.work)
             if gain >= GAIN and (best is None or gain > best[0]):
-                reason = f"{group.leader} is busy for {loop.busy:.0%} of its time, {node} for "
+                reason = (
+                    f"the event loop of {group.leader} is {loop.busy:.0%} busy, and that of "
+                    f"{node} only "
+                )
                 best = gain, LeaderTransfers(node, (group,), f"{reason}{other.busy:.0%}")
     return None if best is None else best[1]
 
@@ -143,7 +146,7 @@ def _gathering(crew: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> Leade
         return None
     first = tuple([group for group in away if group.gid != CONTROLLER]) or tuple(away)
     what = "most groups" if leads[home] > 1 else "a group"
-    return LeaderTransfers(home, first, f"{home} leads {what} of the same nodes")
+    return LeaderTransfers(home, first, f"{home} already leads {what} on the same nodes")
 
 
 def _is_fit(node: str, loops: Mapping[str, LoopLoad]) -> bool:
@@ -161,7 +164,7 @@ def _spreading(
         for node in _takers(crew, loops):
             gap = count[home] - count[node]
             if gap >= 2 and (best is None or gap > best[0]):
-                reason = f"{home} leads the groups of {count[home]} sets of nodes, {node} of "
+                reason = f"{home} leads the groups of {count[home]} node sets, and {node} only "
                 best = gap, LeaderTransfers(node, tuple(crew), f"{reason}{count[node]}")
     return None if best is None else best[1]
 

@@ -366,22 +366,25 @@ def describe(step: HealingStep) -> str:
     """A step in words."""
     match step:
         case ReplaceReplica(gid, _, dead, _, to):
-            return f"re-create {name_of(gid)}'s replica of {dead} on {to}"
+            return f"replace {name_of(gid)}'s replica on {dead} with a new one on {to}"
         case AddVoters(gid, _, to, wished):
-            return f"give {name_of(gid)} a copy on {' and '.join(to)}: {wished} are wished for"
+            return (
+                f"add a replica of {name_of(gid)} on {' and '.join(to)}: the replication "
+                f"factor is {wished}"
+            )
         case AbortChange(gid, _, replicas, reason, _):
             numbers = ", ".join(map(str, replicas))
-            return f"take back replica {numbers} of {name_of(gid)}: {reason}"
+            return f"cancel adding replica {numbers} to {name_of(gid)}: {reason}"
         case LeaderTransfer(gid, leader, to, _, reason):
-            return f"hand {name_of(gid)} from {leader} to {to}: {reason}"
+            return f"transfer leadership of {name_of(gid)} from {leader} to {to}: {reason}"
         case GatherLeaders(to, transfers, reason):
             names = ", ".join(name_of(transfer.gid) for transfer in transfers)
-            return f"hand {names} to {to}: {reason}"
+            return f"transfer leadership of {names} to {to}: {reason}"
         case MoveReplica(gid, _, away, _, to, reason):
             return f"move {name_of(gid)}'s replica from {away} to {to}: {reason}"
         case CreateGroups(groups, _):
             places = "; ".join(f"{name_of(gid)} on {', '.join(nodes)}" for gid, nodes in groups)
-            return f"found {places}, so that new nodes get their share of the shards"
+            return f"create {places} to rebalance shards onto the new nodes"
 
 
 class _Planner:
@@ -426,8 +429,12 @@ class _Planner:
         ]
         step = next((wish for wish in wishes if wish is not None), None)
         if not self._policy.heal:
-            would = f"it would {describe(step)}" if step is not None else "nothing is to be done"
-            self._why.append(f"healing is switched off (heal: false); {would}")
+            would = (
+                f"otherwise it would {describe(step)}"
+                if step is not None
+                else "there is nothing to do"
+            )
+            self._why.append(f"self-healing is disabled (heal: false); {would}")
             step = None
         return Plan(step, tuple(self._why))
 
@@ -463,16 +470,17 @@ class _Planner:
             case Health.SUSPECT if groups := heard_by(node.node, self._view):
                 names = ", ".join(map(name_of, groups))
                 self._why.append(
-                    f"{node.node} does not answer the controller's leader, and {names} hears it"
+                    f"{node.node} is not responding to the controller's leader, but is still "
+                    f"in contact with {names}"
                 )
             case Health.SUSPECT:
-                self._why.append(f"{node.node} is silent for {node.silent_seconds:.0f} s")
+                self._why.append(f"{node.node} has not responded for {node.silent_seconds:.0f} s")
             case Health.DEAD:
                 left = self._policy.grace_seconds - node.silent_seconds
                 heals = self._policy.heal and left > 0 and self._could_be_replaced(node)
                 self._why.append(
-                    f"{node.node} is dead: silent for {node.silent_seconds:.0f} s"
-                    + (f"; in {left:.0f} s its replicas are made anew" if heals else "")
+                    f"{node.node} is dead: no response for {node.silent_seconds:.0f} s"
+                    + (f"; its replicas will be replaced in {left:.0f} s" if heals else "")
                 )
 
     def _report_draining(self, node: NodeView) -> None:
@@ -494,8 +502,8 @@ class _Planner:
         name = name_of(group.gid)
         if not group.leader:
             self._why.append(
-                f"{name} has no leader: did it lose a majority of its voters? Then nothing is made "
-                "anew: `shardkv ctl recover plan` says what is left"
+                f"{name} has no leader; if it has lost its quorum, self-healing cannot repair "
+                "it. Run `shardkv ctl recover plan` to see which replicas survive"
             )
         elif not group.changing:
             voters = {member.node for member in group.voters}
@@ -507,7 +515,9 @@ class _Planner:
                 self._why.append(lack.partition(": `")[0])  # what is done about it is said here
             elif risk := too_few_voters_warning(len(voters), len(voters.union(self._active))):
                 more = self._least_loaded(group) or "NODE"
-                self._why.append(f"{name}: {risk}; `shardkv ctl add-replica {group.gid} {more}`")
+                self._why.append(
+                    f"{name}: {risk}; run `shardkv ctl add-replica {group.gid} {more}`"
+                )
 
     def _report_colocated(self, group: GroupView) -> None:
         """Warn where the loss of one place would stop a group, and need not."""
@@ -516,8 +526,8 @@ class _Planner:
         if risk := self._risk([member.node for member in group.voters]):
             where, nodes = risk
             self._why.append(
-                f"{name_of(group.gid)}{STOPS_IF}{where} is lost: {' and '.join(nodes)} are "
-                "there, and could be apart"
+                f"{name_of(group.gid)}{STOPS_IF}{where} is lost: {' and '.join(nodes)} share "
+                "that failure domain, but the replicas could be spread out"
             )
 
     def _risk(self, nodes: Sequence[str]) -> tuple[str, list[str]] | None:
@@ -563,10 +573,12 @@ class _Planner:
                 reason, blamed = f"{member.node} is dead", member.node
             elif dict(group.silent).get(member.node, 0.0) >= patience:
                 # It answers us, but not its group's leader: another port, or a firewall.
-                reason = f"{group.leader} does not hear {member.node}: is its peer address right?"
+                reason = (
+                    f"{group.leader} gets no response from {member.node}; check its peer address"
+                )
                 blamed = member.node
             elif self._is_orphan(group, member):
-                reason, blamed = f"{member.node} was never given that replica", member.node
+                reason, blamed = f"the replica was never created on {member.node}", member.node
         lives = not group.spreads and bool(leaving) and all(map(self._is_back, leaving))
         if not reason and ours and lives and not any(self._state(n).must_be_empty for n in leaving):
             reason = named(leaving, "is back", "are back")
@@ -590,7 +602,11 @@ class _Planner:
         gone = [member for member in group.voters if self._is_lost(group, member)]
         if group.changing:
             where = [m.node for m in group.learners if m.replica in group.promote]
-            what = f"{named(where, 'catches', 'catch')} up" if where else "its members are changing"
+            what = (
+                f"{named(where, 'is', 'are')} catching up"
+                if where
+                else "a membership change is in progress"
+            )
             self._why.append(f"{name_of(group.gid)}: {what}")
             return None
         if not gone:
@@ -602,7 +618,10 @@ class _Planner:
             if self._alive(member.node) and member.replica not in group.wiped
         ]
         if 2 * len(alive) <= len(group.voters):
-            self._why.append(f"{name} waits: a change needs a majority of its voters alive")
+            self._why.append(
+                f"{name} cannot be repaired yet: a membership change requires a quorum of live "
+                "voters"
+            )
             return None
         if self._is_busy(name):
             return None
@@ -611,8 +630,8 @@ class _Planner:
             if to is not None:
                 return ReplaceReplica(group.gid, group.leader, dead.node, dead.replica, to)
             self._why.append(
-                f"{name} stays without its replica on {dead.node}: no living node with room is "
-                f"without a replica of it; {self._remedy(group)}"
+                f"{name} cannot replace its replica on {dead.node}: every live node with free "
+                f"space already has one or is ineligible; {self._remedy(group)}"
             )
         return None
 
@@ -622,7 +641,10 @@ class _Planner:
         for node in self._living:
             if node not in members and not self._is_active(node):
                 state = self._state(node).label
-                return f"add a node, or return the {state} {node}: `shardkv ctl uncordon {node}`"
+                return (
+                    f"add a node, or return the {state} node {node} to service with `shardkv "
+                    f"ctl uncordon {node}`"
+                )
         return "add a node"
 
     def _is_busy(self, name: str) -> bool:
@@ -630,7 +652,9 @@ class _Planner:
         mended = sum(bool(other.ours and other.promote) for other in self._view.groups)
         if mended < self._policy.changes_max:
             return False
-        self._why.append(f"{name} waits: {self._policy.changes_max} groups are being mended")
+        self._why.append(
+            f"{name} is waiting: {self._policy.changes_max} groups are already being repaired"
+        )
         return True
 
     def _add(self, group: GroupView) -> AddVoters | None:
@@ -762,8 +786,10 @@ class _Planner:
                 return to
         why = f"no active node with free space can take it; {self._remedy(group)}"
         if restarting:
-            why = f"{named(restarting, 'is', 'are')} not running, and may come back to take it"
-        self._why.append(f"{name_of(group.gid)} keeps its replica on the draining {away}: {why}")
+            why = f"{named(restarting, 'is', 'are')} not running, but may come back and take it"
+        self._why.append(
+            f"{name_of(group.gid)} cannot move its replica off the draining node {away}: {why}"
+        )
         return None
 
     def _is_copying_for_drain(self, group: GroupView) -> bool:
@@ -814,7 +840,8 @@ class _Planner:
         reason = f"the disk of {group.leader} is full"
         if to is None:
             self._why.append(
-                f"{name_of(group.gid)} takes no writes: {reason}, nobody else can lead"
+                f"{name_of(group.gid)} is rejecting writes: {reason}, and no other voter can "
+                "take over as leader"
             )
             return None
         return LeaderTransfer(group.gid, group.leader, to.node, to.replica, reason)
@@ -901,7 +928,8 @@ class _Planner:
         if len(silent) not in (0, len(places)):  # settings are being changed, or versions
             if unasked:
                 self._why.append(
-                    f"{named(silent, 'has', 'have')} no `location`: no copies are moved apart"
+                    f"{named(silent, 'has', 'have')} no `location`, so replicas are not spread "
+                    "across failure domains"
                 )
             return None
         for group in self._groups():
@@ -960,7 +988,7 @@ class _Planner:
         common = here[: min(common_depth(here, others[other]), left + 1)]
         if common[-1] == self._nodes[node].machine:
             return f"{other} is on the same machine"
-        return f"{other} is in {'/'.join(common)}, too"
+        return f"{other} is also in {'/'.join(common)}"
 
     def _spread(self) -> MoveReplica | None:
         own = self.farther()
@@ -970,8 +998,9 @@ class _Planner:
         left = self._policy.close_seconds - self._view.close_seconds
         if self._view.growth is None or own is None:
             self._why.append(
-                f"{name_of(step.gid)}'s replica on {step.away} is too close to another: "
-                f"{step.reason}; `shardkv ctl replace {step.gid}:{step.away} {step.to}`"
+                f"{name_of(step.gid)}'s replica on {step.away} shares a failure domain with "
+                f"another: {step.reason}; run `shardkv ctl replace {step.gid}:{step.away} "
+                f"{step.to}`"
             )
         elif left > 0:
             self._why.append(f"in {left:.0f}{IT_WILL}{describe(step)}")
@@ -1079,8 +1108,8 @@ class _Planner:
                 break
         if room <= 0 and len(wishes) > room:
             self._why.append(
-                f"{named(new, 'stays', 'stay')} spare: {growth.shards} shards are too few for more "
-                "groups"
+                f"{named(new, 'remains a spare', 'remain spares')}: {growth.shards} shards are "
+                "too few for more groups"
             )
             return None
         wishes = wishes[:room]
@@ -1092,8 +1121,8 @@ class _Planner:
             wishes = self._share(growth, places, begun, first)
             if not wishes:
                 self._why.append(
-                    f"{named(new, 'stays', 'stay')} spare: no groups on so few new nodes and on "
-                    "others would relieve the fullest"
+                    f"{named(new, 'remains a spare', 'remain spares')}: with so few new nodes, "
+                    "additional groups would not relieve the fullest node"
                 )
                 return None
             left = max(left, self._policy.crowded_seconds - full_for)
@@ -1110,12 +1139,12 @@ class _Planner:
         for gid, nodes in begun:
             if len(nodes) >= copies and not new.keys().isdisjoint(nodes):
                 self._why.append(
-                    f"{name_of(gid)} was founded, and has no shards yet: "
-                    f"`shardkv ctl join {gid}={','.join(nodes)}`"
+                    f"{name_of(gid)} was created but has no shards yet; run `shardkv ctl join "
+                    f"{gid}={','.join(nodes)}`"
                 )
                 return
         if len(new) >= copies and (risk := self._risk(pick_spread_nodes(new, copies))):
             self._why.append(
-                f"{named(list(new), 'stays', 'stay')} spare: a group on them would not survive the "
-                f"loss of {risk[0]}"
+                f"{named(list(new), 'remains a spare', 'remain spares')}: a group on them "
+                f"would not survive the loss of {risk[0]}"
             )

@@ -123,8 +123,8 @@ def run(
     settings = sources.load(flags=given, environment=environment, file=file)
     if not settings.config.seeds:
         raise ConfigError(
-            f"seeds must name the clients' addresses of the nodes that the cluster is founded "
-            f"with, in one order for all nodes; see {variable('seeds')}"
+            "seeds must list the client addresses of the cluster's initial nodes, in the same "
+            f"order on every node; set {variable('seeds')}"
         )
     node_directory.check_place(directory)
     location_check.check(directory, new=not node_directory.exists(directory))
@@ -158,8 +158,8 @@ def with_default_addresses(
     client = given.get("client", environment.get(variable("client")))
     if client is None:
         raise ConfigError(
-            f"{variable('client')} (or --client) is needed: HOST:PORT, as other nodes and clients "
-            "reach this one"
+            f"{variable('client')} (or --client) is required: the HOST:PORT at which clients "
+            "and other nodes reach this node"
         )
     try:
         values.address(client)
@@ -184,7 +184,7 @@ def _lock(directory: Path) -> int:
     except OSError as error:
         by = holder(handle)
         os.close(handle)
-        raise DataInUse(f"{directory}: in use by {by}: a node runs there") from error
+        raise DataInUse(f"{directory}: in use by {by}; a node is already running there") from error
     return handle
 
 
@@ -305,7 +305,7 @@ class _UninitializedNode:
                 case CreateCluster():
                     cluster = secrets.token_bytes(16)
                     secret = self._first_secret()
-                    log.info("all seeds are blank: a cluster is founded")
+                    log.info("all seeds are uninitialized; bootstrapping a new cluster")
                     return lambda: self._make(cluster, settings.shards, secret, drew=True)
                 case JoinCluster(cluster, address):
                     secret = self._secret(cluster)
@@ -315,7 +315,7 @@ class _UninitializedNode:
                     statuses = [status for status in found if status is not None]
                     shards = agreed(statuses)
                     if shards is not None and await self._may_join(cluster, statuses):
-                        log.info("a cluster is there", extra={"at": address})
+                        log.info("joining an existing cluster", extra={"at": address})
                         return lambda: self._make(cluster, shards, secret)
                 case Conflict(reason):
                     raise ConfigError(reason)
@@ -338,8 +338,9 @@ class _UninitializedNode:
             admin_password(settings.admin_password_file)
             if not secret:
                 raise ConfigError(
-                    "admin_password_file needs node_secret_file, the same on all nodes: by that "
-                    f"they know each other. `openssl rand -hex {node_secret.BYTES_MIN}` makes one"
+                    "admin_password_file requires node_secret_file, with the same secret on "
+                    "every node, so that the nodes can authenticate each other; generate one "
+                    f"with `openssl rand -hex {node_secret.BYTES_MIN}`"
                 )
         return secret
 
@@ -408,10 +409,10 @@ class _UninitializedNode:
         once for each reason. One that is merely away has yet to start."""
         refused = isinstance(error, Refused) and error.code == "UNAUTHENTICATED"
         if refused and self._silences.get(address) != str(error):
-            log.warning("%s cannot be asked: %s", address, error)
+            log.warning("cannot query seed %s: %s", address, error)
             self._silences[address] = str(error)
         else:
-            log.debug("%s does not answer: %s", address, error)
+            log.debug("%s is not responding: %s", address, error)
 
     async def _status_of(self, cluster: bytes, address: str) -> NodeStatus | None:
         transport = self._dialling(cluster)
@@ -421,8 +422,8 @@ class _UninitializedNode:
             )
         except (RpcError, admin.BadAdmin) as error:
             lacks = self._config.admin_password_file is not None and not self._secret(cluster)
-            hint = "; with admin_password_file all nodes need node_secret_file" if lacks else ""
-            self._wait(f"{address} does not say how its cluster is: {error}{hint}")
+            hint = "; with admin_password_file, every node needs node_secret_file" if lacks else ""
+            self._wait(f"cannot get the cluster status from {address}: {error}{hint}")
             return None
         finally:
             await transport.close()
@@ -436,7 +437,7 @@ class _UninitializedNode:
             return False
         if where and await self._status_of(cluster, where) is not None:
             raise ConfigError(
-                f"node {settings.node} runs already, at {where}: give this one another name"
+                f"node {settings.node} is already running at {where}; give this node another name"
             )
         return True
 
@@ -473,7 +474,7 @@ class _Bootstrapper:
                 reason = await self._found(client, transport, answers=founded is not None)
                 if reason and reason != told:
                     told = reason
-                    log.info("founding: %s", reason)
+                    log.info("bootstrap: %s", reason)
                 await asyncio.sleep(LOOK_SECONDS)
             await self._tell(client, transport)
         finally:
@@ -494,7 +495,7 @@ class _Bootstrapper:
                 ):
                     return
             except ShardCtrlerError as error:
-                log.debug("the controller was not told how many copies to keep: %s", error)
+                log.debug("failed to record the replication factor: %s", error)
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _is_founded(self, client: ControllerClient) -> bool | None:
@@ -538,5 +539,5 @@ class _Bootstrapper:
             await join_initial_groups(client, operator, founders, deadline=deadline)
         except (ShardKVError, ShardCtrlerError, RpcError, ConfigError) as error:
             return str(error)
-        log.info("the cluster is founded", extra={"groups": len(founders), "nodes": len(names)})
+        log.info("cluster bootstrap complete", extra={"groups": len(founders), "nodes": len(names)})
         return ""

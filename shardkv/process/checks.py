@@ -21,8 +21,8 @@ def check_identity(directory: Path, settings: NodeConfig, identity: NodeIdentity
     """
     if settings.node != identity.node:
         raise DataUnusable(
-            f"{directory}: belongs to node {identity.node} of cluster {identity.cluster.hex()}, "
-            f"and the settings say {settings.node}"
+            f"{directory}: belongs to node {identity.node} of cluster "
+            f"{identity.cluster.hex()}, but the settings name node {settings.node}"
         )
 
 
@@ -36,15 +36,16 @@ def check_resources(directory: Path) -> None:
     files = open_files.raise_open_file_limit()
     if files < open_files.FILES_MIN:
         raise ConfigError(
-            f"this process may open {files} files, and a node needs {open_files.FILES_MIN}: "
-            f"`ulimit -n {open_files.FILES_WANTED}` before it is started"
+            f"the open file limit is {files}, but a node needs at least "
+            f"{open_files.FILES_MIN}; run `ulimit -n {open_files.FILES_WANTED}` before "
+            "starting it"
         )
     free = shutil.disk_usage(directory).free
     if free < OPENING_BYTES and (given := release_ballast(directory)):
-        log.warning("the disk is full: the ballast of %d bytes was given up", given)
+        log.warning("the disk is full; released %d bytes of ballast", given)
         free = shutil.disk_usage(directory).free
     if free < OPENING_BYTES:
         raise DataUnusable(
-            f"{directory}: {free} bytes are free, and a node needs {OPENING_BYTES} to open its "
-            "databases; nothing was changed. Free some space, and start it again"
+            f"{directory}: only {free} bytes are free, but a node needs {OPENING_BYTES} to "
+            "open its databases; nothing was changed. Free some space and start the node again"
         )

@@ -80,8 +80,8 @@ def next_for_new_node(own: str, boot: int, seeds: Sequence[str], answers: Answer
     misled = [address for address in itself if address != own]
     if misled:
         return Wait(
-            f"{misled[0]}, a seed, leads to this node itself, which is told to be {own}: its "
-            "address must be written alike in SHARDKV_CLIENT and in SHARDKV_SEEDS"
+            f"seed {misled[0]} resolves to this node, whose configured address is {own}; the "
+            "address must be identical in SHARDKV_CLIENT and SHARDKV_SEEDS"
         )
     found = {address: said for address, said in answers.items() if said and said.cluster}
     if found:
@@ -89,21 +89,21 @@ def next_for_new_node(own: str, boot: int, seeds: Sequence[str], answers: Answer
         for other, said in found.items():
             if said.cluster != first.cluster:
                 return Conflict(
-                    f"{address} belongs to cluster {first.cluster.hex()}, {other} to cluster "
-                    f"{said.cluster.hex()}: seeds must be nodes of one cluster"
+                    f"{address} belongs to cluster {first.cluster.hex()}, but {other} belongs "
+                    f"to cluster {said.cluster.hex()}; all seeds must be in the same cluster"
                 )
         return JoinCluster(first.cluster, address)
     if own != seeds[0]:
-        return Wait(f"no cluster yet: {seeds[0]}, the first seed, founds it")
+        return Wait(f"no cluster yet: waiting for the first seed, {seeds[0]}, to bootstrap it")
     silent = [address for address in seeds if answers.get(address) is None]
     if silent:
         return Wait(
-            f"no cluster yet: {', '.join(silent)} must answer before it is founded: who is silent "
-            "may hold one"
+            f"no cluster yet: {', '.join(silent)} must respond before the bootstrap, because "
+            "an unresponsive seed may already belong to a cluster"
         )
     myself = answers[own]
     if myself is not None and myself.boot != boot:
-        return Wait(f"another process answers at {own}, which is this node's own address")
+        return Wait(f"another process is responding at {own}, which is this node's address")
     return CreateCluster()
 
 
@@ -123,7 +123,7 @@ def find_duplicate(
     """
     newest = max(statuses, key=lambda status: status.config_number)
     if not newest.known and own not in seeds:
-        return Wait("the seeds do not know yet which nodes there are")
+        return Wait("the seeds have not received the list of nodes yet")
     where = dict(newest.known).get(node, "")
     return "" if where == own else where
 
@@ -152,33 +152,36 @@ def next_for_bootstrap_node(
     """
     silent = [address for address in seeds if statuses.get(address) is None]
     if silent:
-        return Wait(f"{', '.join(silent)} must answer before the cluster is founded")
+        return Wait(f"{', '.join(silent)} must respond before the cluster can be bootstrapped")
     found = [status for address in seeds if (status := statuses[address]) is not None]
     starting = [status.node for status in found if status.state != "running"]
     if starting:
-        return Wait(f"{', '.join(starting)} must run before the cluster is founded")
+        return Wait(f"{', '.join(starting)} must be running before the cluster can be bootstrapped")
     names = [status.node for status in found]
     if len(dict.fromkeys(names)) < len(names):
-        return Conflict(f"two seeds have one name: {', '.join(names)}")
+        return Conflict(f"two seeds have the same name: {', '.join(names)}")
     heard = max(found, key=lambda status: status.config_number)
     if heard.config_number > 0:
         return Wait(
-            f"{heard.node} has heard of configuration {heard.config_number}, so the cluster is "
-            "founded, and its controller does not answer"
+            f"{heard.node} has configuration {heard.config_number}, so the cluster already "
+            "exists, but its controller is not responding"
         )
     held = {replica.gid for status in found for replica in status.replicas}
     if held and CONTROLLER not in held:
         return Conflict(
-            "there are replicas of groups and none of the controller: it was lost, and is not born "
-            "anew; see `shardkv ctl recover`"
+            "the seeds hold group replicas but no controller replica: the controller was lost "
+            "and will not be bootstrapped again; see `shardkv ctl recover`"
         )
     if held and not answers:
-        return Wait("the controller does not answer: is the cluster founded, and lives elsewhere?")
+        return Wait(
+            "the controller is not responding; the cluster may already exist on other nodes"
+        )
     if not held and not drew:
         return Conflict(
-            "this node joined the cluster, and no seed holds a replica: the controller is "
-            "elsewhere and does not answer. If this node's disk was lost before the cluster was "
-            "founded, nothing is in it: delete the directories of all nodes, and start them again"
+            "this node joined an existing cluster, and no seed holds a replica, so the "
+            "controller is on other nodes and is not responding. If this node's disk was lost "
+            "before the bootstrap finished, the cluster holds no data: delete the directories "
+            "of all nodes and start them again"
         )
     copies = min(replicas, len(names))
     return place_groups(

@@ -66,4 +66,4 @@ class EventFile:
             aside.write_text(text, encoding="utf-8")
             aside.replace(self._path)
         except OSError as error:  # a full disk, say, of which there are other signs
-            log.debug("events are not kept: %s", error)
+            log.debug("failed to save events: %s", error)

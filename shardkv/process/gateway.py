@@ -141,7 +141,7 @@ class ClusterStore:
         try:
             who = await ask(False)
             if who is None:
-                raise Unavailable("no node says yet who may do what")
+                raise Unavailable("no node has reported the user's permissions yet")
             async with aio.connected(
                 config.endpoints,
                 config.timeout_seconds,
@@ -168,7 +168,7 @@ async def _http(gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | No
             return 503, b"the cluster has not been reached yet\n"
         if path in ("/livez", "/readyz"):
             return 200, b"ok\n"
-        return 404, b"here are /metrics, /livez and /readyz\n"
+        return 404, b"not found; use /metrics, /livez or /readyz\n"
 
     async def app(request: Request) -> None:
         status, body = page(unquote(request.path))
@@ -191,22 +191,31 @@ class _GatewayCollector(Collector):
     def collect(self) -> Iterator[Family]:
         gateway, accounts = self._gateway, self._gateway.accounts
         for name, text, value in (
-            ("ready", "1 once the cluster has been reached.", accounts.trouble is None),
-            ("connections", "Clients that are connected.", len(gateway.connections)),
-            ("blocked_clients", "Clients that wait for a key.", gateway.blocked),
-            ("accounts", "Clerks that are open, one for each secret.", len(accounts)),
-            ("request_bytes", "Of requests that are not answered yet.", gateway.held_bytes),
+            (
+                "ready",
+                "1 if the gateway has reached the cluster, otherwise 0.",
+                accounts.trouble is None,
+            ),
+            ("connections", "Number of connected clients.", len(gateway.connections)),
+            ("blocked_clients", "Number of clients blocked waiting for a key.", gateway.blocked),
+            ("accounts", "Number of open cluster clients, one per credential.", len(accounts)),
+            ("request_bytes", "Total size in bytes of the requests in flight.", gateway.held_bytes),
         ):
             yield GaugeMetricFamily(f"shardkv_redis_{name}", text, value)
         yield CounterMetricFamily(
             "shardkv_redis_connections_refused",
-            "Connections that were ended for lack of room.",
+            "Total number of connections closed for lack of capacity.",
             gateway.connections_refused,
         )
         for name, text, label, counts in (
-            ("commands", "Commands that were begun.", "command", gateway.commands),
-            ("errors", "Answers that were errors, by their first word.", "error", gateway.errors),
-            ("logins", "AUTH and HELLO AUTH, by how they ended.", "outcome", accounts.logins),
+            ("commands", "Total number of commands started.", "command", gateway.commands),
+            ("errors", "Total number of error replies, by error code.", "error", gateway.errors),
+            (
+                "logins",
+                "Total number of AUTH and HELLO AUTH attempts, by outcome.",
+                "outcome",
+                accounts.logins,
+            ),
         ):
             family = CounterMetricFamily(f"shardkv_redis_{name}", text, labels=[label])
             for each, count in counts.items():
@@ -214,7 +223,7 @@ class _GatewayCollector(Collector):
             yield family
         yield HistogramMetricFamily(
             "shardkv_redis_command_seconds",
-            "From the beginning of commands until their answers left.",
+            "Time from the start of a command until its reply is sent, in seconds.",
             buckets=buckets_of(gateway.latency),
             sum_value=gateway.latency.total_us / 1e6,
         )

@@ -117,7 +117,7 @@ class BackgroundHandler(logging.Handler):
         return f"{self.format(record)}\n".encode(errors="backslashreplace")
 
     def _lost(self, lines: int) -> bytes:
-        text = "lines of this log are missing here: they were not taken in time, or not at all"
+        text = "log lines were dropped because the destination was too slow or a write failed"
         record = logging.LogRecord(__name__, logging.WARNING, __file__, 0, text, (), None)
         record.lines = lines
         return self._line(record)
@@ -143,7 +143,7 @@ def audit_writer(path: Path, *, bytes_max: int, files: int) -> LogWriter:
     A file that cannot be made, as on a full disk, keeps no node from starting."""
 
     def lost(lines: int) -> bytes:
-        why = "lines are missing here: the disk did not take them in time, or not at all"
+        why = "audit lines were dropped because the disk was too slow or a write failed"
         return format_audit_line(time_text(time.time()), "lost", None, why, lines)
 
     sink = LazySink(lambda: FileSink(path, bytes_max=bytes_max, files=files, mode=0o600))

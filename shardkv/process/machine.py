@@ -72,7 +72,7 @@ class Machine:
             for at, process in enumerate(running):
                 if (ended := process.poll()) is None:
                     continue
-                self._say(f"{' '.join(self._commands[at])} ended with status {ended}")
+                self._say(f"{' '.join(self._commands[at])} exited with status {ended}")
                 if ended in FATAL_EXIT_STATUSES:
                     status = ended
                     self._stop.set()

@@ -92,7 +92,7 @@ def _run_logged(
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
             return runner.run(_live(directory, settings, identity, lifeline, beside))
     except BaseException as error:
-        log.error("the node ends: %s: %s", type(error).__name__, error)
+        log.error("the node is exiting: %s: %s", type(error).__name__, error)
         raise
 
 
@@ -113,7 +113,9 @@ def _open_log(directory: Path, settings: Settings) -> None:
         raise ConfigError(f"{directory / node_directory.LOG_FILE}: {error.strerror}") from error
     given = {key: origin for key, origin in settings.origins.items() if origin != "default"}
     won = ", ".join(f"{key} from {origin}" for key, origin in given.items())
-    log.info("starting, settings: %s; all else by default", won, extra={"version": __version__})
+    log.info(
+        "starting with settings: %s; defaults for the rest", won, extra={"version": __version__}
+    )
     for warning in settings.warnings:
         log.warning("%s", warning)
 
@@ -122,7 +124,7 @@ def _say_where(directory: Path, chosen: NodeConfig) -> None:
     """Tell somebody who starts the node at a terminal where its log is: it says no more there."""
     if chosen.log_to != "stderr" and os.isatty(logs.STANDARD_ERROR):
         log_file = directory / node_directory.LOG_FILE
-        sys.stderr.write(f"starting {chosen.node} at {chosen.client}; its log is {log_file}\n")
+        sys.stderr.write(f"starting {chosen.node} at {chosen.client}; logging to {log_file}\n")
 
 
 async def _live(
@@ -138,7 +140,7 @@ async def _live(
 
     def stop(why: str) -> None:
         if stopping.done():
-            log.warning("stopped at once", extra={"by": why})
+            log.warning("exiting immediately", extra={"by": why})
             logs.flush()
             os._exit(0)  # the second request; what is durable is durable
         stopping.set_result(why)
@@ -169,18 +171,18 @@ async def _live(
         try:
             await asyncio.wait_for(node.stop(hand_over=False), CLOSE_SECONDS)
         except Exception:  # the status is that of what went wrong first
-            log.exception("the stop was cut off")
+            log.exception("shutdown failed")
         raise
     try:
         by_operator = why == signal.SIGTERM.name
         await asyncio.wait_for(node.stop(hand_over=by_operator), CLOSE_SECONDS)
     except TimeoutError:
-        log.warning("the stop took longer than %g s and was cut off", CLOSE_SECONDS)
+        log.warning("shutdown took longer than %g s and was aborted", CLOSE_SECONDS)
         logs.flush()
         os._exit(0)
     except Exception:
         # Of what is cut off here nothing is needed, and who asked for the end gets it.
-        log.exception("the stop was cut off")
+        log.exception("shutdown failed")
         logs.flush()
         os._exit(0)
     log.info("stopped")
@@ -198,7 +200,7 @@ async def _beside(work: Beside | None) -> AsyncIterator[None]:
         try:
             await work()
         except Exception:
-            log.exception("what was to be done beside the node failed")
+            log.exception("the background bootstrap or restore task failed")
 
     task = asyncio.create_task(told())
     try:
@@ -219,7 +221,7 @@ async def _unless(stopping: "asyncio.Future[str]", work: Awaitable[None]) -> Non
     except Exception as error:
         if not stopping.done() or stopping.exception() is not None:
             raise
-        log.warning("the start was cut off: %s: %s", type(error).__name__, error)
+        log.warning("startup was interrupted: %s: %s", type(error).__name__, error)
 
 
 def watch_lifeline(
@@ -230,7 +232,7 @@ def watch_lifeline(
     def readable() -> None:
         if not os.read(lifeline, 1):
             loop.remove_reader(lifeline)
-            stop("the end of the parent")
+            stop("parent process exit")
 
     os.set_blocking(lifeline, False)
     loop.add_reader(lifeline, readable)

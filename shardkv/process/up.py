@@ -100,7 +100,7 @@ class NodeProcess(ABC):
 
     def obituary(self) -> str:
         """What became of it, and the command that starts it again."""
-        return f"{self.name} {self.end()}; start it again with: {shlex.join(self.command)}"
+        return f"{self.name} {self.end()}; restart it with: {shlex.join(self.command)}"
 
 
 def _inherited() -> dict[str, str]:
@@ -130,7 +130,7 @@ class ExternalProcess(NodeProcess):
 
     def end(self) -> str:
         self._has_ended = self._has_ended or not self._is_running()
-        return "ended" if self._has_ended else ""
+        return "exited" if self._has_ended else ""
 
     def _is_running(self) -> bool:
         if self._handle is not None:
@@ -194,7 +194,7 @@ class ChildProcess(NodeProcess):
         status = self.status
         if status is None:
             return ""
-        return f"was killed by signal {-status}" if status < 0 else f"ended with status {status}"
+        return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
 
 
 class Launcher:
@@ -283,7 +283,10 @@ class Launcher:
             found = ExternalProcess(name, place, self._shared, pid)
         except ProcessLookupError:
             return None
-        self._warn(f"{name} runs already, process {pid}: it is not stopped with the others")
+        self._warn(
+            f"{name} is already running as process {pid}; it will not be stopped with the "
+            "other nodes"
+        )
         return found
 
     @property
@@ -351,7 +354,7 @@ class Launcher:
         client = ControllerClient(
             transport, endpoints_of(self._file.endpoints), Random(secrets.randbits(64))
         )
-        self._waits_for = "every group to have a leader and all its copies"
+        self._waits_for = "every group to have a leader and all its replicas"
         try:
             if not founded.exists():
                 password_file = _common(self._shared).admin_password_file
@@ -379,10 +382,10 @@ class Launcher:
         """Wait until every new node has stored the table of users. A node refuses clients until
         then, and would keep refusing them if the controller lost its quorum."""
         for name, place in self._file.nodes.items():
-            self._waits_for = f"{name} to receive the table of users"
+            self._waits_for = f"{name} to receive the user table"
             while access_file.read(Path(place.data)) is None:
                 if asyncio.get_running_loop().time() > deadline:
-                    raise Unavailable(f"{name} has not received the users; see {place.log}")
+                    raise Unavailable(f"{name} has not received the user table; see {place.log}")
                 await asyncio.sleep(0.05)
 
     async def _grow_restored(
@@ -416,9 +419,11 @@ class Launcher:
                 # Wire format: `shardkv demo` and the benchmarks split this line into words.
                 self._say(f"{node.name} client {node.place.client} pid {status.pid}")
             if waiting and asyncio.get_running_loop().time() > deadline:
-                raise Unavailable(f"{waiting[0].name} does not answer; see {waiting[0].place.log}")
+                raise Unavailable(
+                    f"{waiting[0].name} is not responding; see {waiting[0].place.log}"
+                )
             if waiting:
-                self._waits_for = f"{waiting[0].name} to answer"
+                self._waits_for = f"{waiting[0].name} to respond"
                 await asyncio.sleep(0.05)
 
     async def _first_death(self) -> ChildProcess:
@@ -450,7 +455,9 @@ class Launcher:
             gateway = self._gateway
             if gateway is not None and gateway.process.poll() is not None and not gateway.told:
                 gateway.told = True
-                self._warn(f"the gateway ended; start it again with: {shlex.join(gateway.command)}")
+                self._warn(
+                    f"the Redis gateway exited; restart it with: {shlex.join(gateway.command)}"
+                )
             await asyncio.sleep(0.2)
 
     async def _stop_all(self) -> bool:

@@ -80,7 +80,7 @@ class Abandoner(Survivors):
             Abandon(GroupId(gid), record.uuid, lost.kept, lost.awaited),
             expect=view.config.number,
         )
-        self._progress(f"configuration {number}: group {gid} is given up")
+        self._progress(f"configuration {number}: group {gid} is abandoned")
         if not lost_too:
             await self._all_at(client, number, deadline)
         return number, lost
@@ -119,8 +119,8 @@ class Abandoner(Survivors):
         record = await self._fully_lost(view, gid, although_held=although_held)
         if not any(other != gid for other in view.config.groups):
             raise RecoveryRefused(
-                f"group {gid} is the last one: its shards would have nowhere to go; let another "
-                "join first (`shardkv ctl join`)"
+                f"group {gid} is the last one, so no group could take its shards; add another "
+                "group first with `shardkv ctl join`"
             )
         if lost_too:
             retired = {
@@ -136,9 +136,9 @@ class Abandoner(Survivors):
         if lost.given_on and not although_held:
             held = ", ".join(f"shard {shard} in group {other}" for shard, other in lost.given_on)
             raise RecoveryRefused(
-                f"rows of lost shards are still held by former owners ({held}), and the history "
-                "has given them on, so they cannot be kept: copy the directories of those groups "
-                "first, then say --although-held"
+                f"previous owners still hold data of lost shards ({held}), but later "
+                "configurations reassigned those shards, so the data cannot be kept; back up "
+                "the directories of those groups, then pass --although-held"
             )
         return record, lost
 
@@ -150,19 +150,20 @@ class Abandoner(Survivors):
         """
         record = view.directory.groups.get(GroupId(gid))
         if gid == CONTROLLER or record is None or record.uuid == RETIRED:
-            raise RecoveryRefused(f"the controller knows no group {gid}")
+            raise RecoveryRefused(f"the controller has no record of group {gid}")
         found = await self.plan(gid, record)
         if found.choice is not None:
             raise RecoveryRefused(
-                f"{found.choice.node} still holds group {gid}, up to entry "
-                f"{found.choice.last_index}: `shardkv ctl recover plan {gid}` shows what is left"
+                f"{found.choice.node} still holds group {gid} up to entry "
+                f"{found.choice.last_index}; run `shardkv ctl recover plan {gid}` to see what "
+                "can be recovered"
             )
         if found.left and not although_held:  # it may do again what it stopped at, for ever
             stopped = found.left[0]
             raise RecoveryRefused(
-                f"{stopped.node} still holds group {gid} on its disk, and stopped: "
-                f"{stopped.stopped}. Start that node again; if it stops once more, copy its "
-                "directory, then say --although-held"
+                f"{stopped.node} still has group {gid} on its disk, but the replica has "
+                f"stopped: {stopped.stopped}. Restart that node; if the replica stops again, "
+                "back up the node's directory, then pass --although-held"
             )
         return record
 
@@ -191,7 +192,7 @@ class Abandoner(Survivors):
             ):
                 return found
         raise Unavailable(
-            "what the other groups hold goes on changing: try again when their shards have settled"
+            "the other groups' shards are still changing; retry when shard migration has finished"
         )
 
     async def _losses(
@@ -203,9 +204,9 @@ class Abandoner(Survivors):
         silent = await self._unheard(client, view, gid, others)
         if silent is not None:
             raise Unavailable(
-                f"group {silent} has no leader: what it holds must be known first. If it is lost "
-                "too, recover it first; if nothing is left of it either, say so: `shardkv ctl "
-                f"abandon {gid} --lost-too {silent}`"
+                f"group {silent} has no leader, so it is unknown which shards it holds. If it "
+                "has also lost its quorum, recover it first; if all its replicas are lost "
+                f"too, run `shardkv ctl abandon {gid} --lost-too {silent}`"
             )
         oldest = min((status.config_number for status in others.values()), default=0)
         history = [
@@ -256,7 +257,9 @@ class Abandoner(Survivors):
             if not waits:
                 return
             if loop.time() > deadline:
-                raise Unavailable(f"it is decided, and not finished in time: {waits}")
+                raise Unavailable(
+                    f"the group is abandoned, but waiting for the other groups timed out: {waits}"
+                )
             await asyncio.sleep(PAUSE_SECONDS)
 
 

@@ -92,10 +92,10 @@ def total_loss_advice(gid: int) -> str:
     """What to do if nothing is left of a group. Without the controller nobody can go on, since only
     it knows the history, and which numbers were given."""
     if gid:
-        return f"shardkv ctl abandon {gid} --cluster ID"
+        return f"run shardkv ctl abandon {gid} --cluster ID"
     return (
-        "shardkv restore, from a backup; what was written since can be read where groups live, by "
-        "shardkv get KEY --consistency stale"
+        "run shardkv restore with a backup; later writes can still be read from the surviving "
+        "groups with shardkv get KEY --consistency stale"
     )
 
 
@@ -103,71 +103,77 @@ def describe_assessment(found: Assessment) -> list[str]:
     """The assessment in words, a line each. What may be gone is said as it is."""
     gid = found.gid
     if not found.left:
-        asked = f"; no answer from {', '.join(found.silent)}" if found.silent else ""
+        asked = f"; no response from {', '.join(found.silent)}" if found.silent else ""
         return [
-            f"group {gid}: nothing is left of it on the nodes that answer{asked}",
-            f"if it is gone for good: {total_loss_advice(gid)}",
+            f"group {gid}: no replica found on the nodes that responded{asked}",
+            f"if it is permanently lost, {total_loss_advice(gid)}",
         ]
     voters = [voter.replica for voter in (*found.left[0].voters, *found.left[0].outgoing)]
-    lines = [
-        _line(one) + ("" if one.replica in voters else "; it does not vote") for one in found.left
-    ]
-    lines += [f"{node}: no answer, or nothing there" for node in found.silent]
+    lines = [_line(one) + ("" if one.replica in voters else "; not a voter") for one in found.left]
+    lines += [f"{node}: no response, or no replica" for node in found.silent]
     if found.alive:
-        return [*lines, f"group {gid}: a majority lives, or a leader does: nothing to recover"]
+        return [*lines, f"group {gid}: has a quorum or a leader; nothing to recover"]
     choice = found.choice
     if choice is None:
-        return [*lines, f"group {gid}: no running node holds it: start one of these nodes"]
+        return [*lines, f"group {gid}: no running node holds a replica; start one of these nodes"]
     longer = found.longer
     if longer is not None:
         lines.append(
-            f"{longer.node} holds more, up to entry {longer.last_index} of term "
-            f"{longer.last_term}: start that node first, or those entries are lost"
+            f"{longer.node} has a longer log, up to entry {longer.last_index} of term "
+            f"{longer.last_term}; start that node first, or those entries will be lost"
         )
-    lines.append(f"certain: entries up to {found.certain} were committed, and are kept")
+    lines.append(
+        f"committed: entries up to {found.certain} are known to be committed and will be kept"
+    )
     if choice.last_index > found.certain:
         lines.append(
-            f"kept: entries {found.certain + 1} to {choice.last_index} of {choice.node}; they may "
-            "never have been acknowledged, or have been refused"
+            f"uncertain: entries {found.certain + 1} to {choice.last_index} of {choice.node}, "
+            "which may never have been acknowledged or may have been rejected"
         )
     if found.former:
         lines.append(
-            f"GONE: everything that was written since group {gid} was recovered: these replicas "
-            "are of the group before; start a node of the later one instead"
+            f"LOST: every write since group {gid} was last recovered, because these replicas "
+            "predate that recovery; start a node of the recovered group instead"
         )
     elif found.safe:
-        lines.append("may be gone: nothing; every majority has one of these replicas")
+        lines.append("no acknowledged write is lost: every quorum includes one of these replicas")
     else:
         # A later leader may have put other entries in the place of those that are kept.
-        until = f"{longer.last_index}, and more" if longer is not None else "an end unknown"
+        until = f"to {longer.last_index} and beyond" if longer is not None else "and later"
         lines.append(
-            f"MAY BE GONE: acknowledged writes in entries {found.certain + 1} to {until}: the "
-            "lost replicas may have held them, and nobody who is left can tell"
+            f"MAY BE LOST: acknowledged writes in entries {found.certain + 1} {until}; the "
+            "lost replicas may have held some, and the survivors have no way to tell"
         )
         if gid:
             lines.append(
-                "MAY BE HALF GONE: transactions among them whose other keys lie with other groups"
+                "MAY BE PARTLY LOST: transactions in those entries that also wrote keys in "
+                "other groups"
             )
     if gid:
         lines.append(_versions(found, choice))
     how = " --although-former" if found.former else ""
-    lines.append(f"to go on from {choice.node}: shardkv ctl recover apply {gid} --cluster ID{how}")
+    lines.append(
+        f"to recover from {choice.node}, run: shardkv ctl recover apply {gid} --cluster ID{how}"
+    )
     return lines
 
 
 def _versions(found: Assessment, choice: SurvivingReplica) -> str:
     """What becomes of versions that clients remember (`statemachine/shard.py`)."""
     text = (
-        "versions: every write from then on gets one above all that were given before, so none "
-        "that was read comes again for another value"
+        "versions: writes after the recovery get higher versions than any issued before, so a "
+        "version that a client has read is never reused for another value"
     )
     if choice.last_index > found.certain:
-        text += "; but those of the kept entries may: read such keys again before you rely on one"
+        text += (
+            ", except for the versions of the uncertain entries; read those keys again before "
+            "you rely on their versions"
+        )
     return text
 
 
 def _line(one: SurvivingReplica) -> str:
-    where = "runs" if one.lives else (f"stopped: {one.stopped}" if one.stopped else "directory")
+    where = "running" if one.lives else (f"stopped: {one.stopped}" if one.stopped else "on disk")
     known = f"commit {one.commit}" if one.boot else "commit unknown"
     return (
         f"{one.node}: replica {one.replica} of {one.uuid.hex()[:8]}, entry {one.last_index} of "
@@ -197,24 +203,25 @@ def choose_survivor(found: Assessment, *, although_former: bool = False) -> Surv
     """The survivor that a group goes on from. Raises RecoveryRefused: from none, and why."""
     if found.alive:
         leader = next((one.node for one in found.left if one.leads), "")
-        how = f"{leader} leads it" if leader else "a majority of it runs"
-        raise RecoveryRefused(f"group {found.gid} lives: {how}; nothing to recover")
+        how = f"{leader} is its leader" if leader else "a quorum is running"
+        raise RecoveryRefused(f"group {found.gid} is alive: {how}; nothing to recover")
     if found.choice is None:
         raise RecoveryRefused(
-            f"no running node holds group {found.gid}: start one that does; if it is gone for "
-            f"good: {total_loss_advice(found.gid)}"
+            f"no running node holds group {found.gid}; start a node that does. If the group is "
+            f"permanently lost, {total_loss_advice(found.gid)}"
         )
     longer = found.longer
     if longer is not None:
         raise RecoveryRefused(
-            f"{longer.node} holds more of group {found.gid} than {found.choice.node}, up to entry "
-            f"{longer.last_index}: start that node first, or leave its --data-dir out to lose it"
+            f"{longer.node} has a longer log of group {found.gid} than {found.choice.node}, up "
+            f"to entry {longer.last_index}; start that node first, or omit its --data-dir to "
+            "discard those entries"
         )
     if found.former and not although_former:
         raise RecoveryRefused(
-            f"{found.choice.node} holds group {found.gid} as it was before it was recovered, and "
-            "no node that answers holds it as it is since: start one that does, or say "
-            "--although-former to lose all that was written since"
+            f"the replica of group {found.gid} on {found.choice.node} predates an earlier "
+            "recovery, and no responding node holds the recovered group; start a node that "
+            "does, or pass --although-former to discard every write since that recovery"
         )
     return found.choice
 
@@ -233,7 +240,8 @@ def sole_leader(gid: int, found: Iterable[SurvivingReplica]) -> SurvivingReplica
     if len({one.uuid for one in leaders}) > 1:
         names = " and ".join(f"{one.node} (of {one.uuid.hex()[:8]})" for one in leaders)
         raise RecoveryRefused(
-            f"{names} lead two groups {gid}: the former one falls silent within seconds; run this "
-            "again then, or stop the nodes of the one that is not meant"
+            f"{names} lead two different incarnations of group {gid}. The superseded one "
+            "normally stops within seconds; retry then, or stop the nodes of the one that you "
+            "do not want"
         )
     return max(leaders, key=lambda one: one.term, default=None)

@@ -69,14 +69,17 @@ def describe_missed_changes(what: MissedChanges) -> list[str]:
     """In words, a line each."""
     stands_at, newest, nowhere = what
     if newest <= stands_at:
-        return [f"configurations: it has all that a node which answers knows of, up to {stands_at}"]
+        return [
+            "configurations: the survivor has every one that the responding nodes know, up to "
+            f"{stands_at}"
+        ]
     lines = [
-        f"configurations {stands_at + 1} to {newest}: nodes know of them and it does not; they are "
-        "taken over"
+        f"configurations {stands_at + 1} to {newest}: missing from the survivor; they will be "
+        "copied from other nodes"
     ]
     lines += [
-        f"MISSING: configuration {number}, which no node that answers has: start the nodes that "
-        "are down first"
+        f"MISSING: no responding node has configuration {number}; start the nodes that are "
+        "down first"
         for number in nowhere
     ]
     return lines
@@ -113,8 +116,8 @@ async def find_missing_history(
     pages = await pages_of(transport, asked, newest.number)
     if any(page.config is not None and page.config != newest for page in pages):
         raise HistoryParted(
-            f"configuration {newest.number} is another one where groups have taken it than it is "
-            "at the controller: a number was given twice"
+            f"configuration {newest.number} differs between the controller and the groups that "
+            "applied it: the same number was issued twice"
         )
     last = max((page.newest for page in pages), default=0)
     configs = []
@@ -123,8 +126,8 @@ async def find_missing_history(
         config = next((config for config in found if config is not None), None)
         if config is None:
             raise HistoryParted(
-                f"configuration {number} was decided, and nobody who answers has it: start the "
-                "nodes that are down, and run this again"
+                f"configuration {number} was committed, but no responding node has it; start "
+                "the nodes that are down and run the command again"
             )
         configs.append(config)
     directories = [view.directory for view in await views_of(transport, asked)]

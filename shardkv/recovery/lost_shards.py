@@ -151,23 +151,23 @@ def describe_shard_outcomes(found: ShardOutcomes) -> list[str]:
     lines = []
     if found.stands_at < found.newest:
         lines.append(
-            f"{found.node} was left behind: its log ends in configuration {found.stands_at}, the "
-            f"newest is {found.newest}"
+            f"{found.node} is out of date: its log ends at configuration {found.stands_at}, "
+            f"but the newest is {found.newest}"
         )
     for (number, source), shards in _gathered(found.anew).items():
         lines.append(
-            f"BEGIN ANEW, EMPTY: {shards}, which had come from group {source} by configuration "
-            f"{number}, in entries that nobody who is left has; group {source} has dropped them "
-            "since: every acknowledged write to their keys is gone"
+            f"WILL RESTART EMPTY: {shards}, received from group {source} in configuration "
+            f"{number}. No survivor has those log entries, and group {source} has since "
+            "deleted the data, so every acknowledged write to the affected keys is lost"
         )
     silent = dict.fromkeys(group for _, group in found.unsure)
     for group in silent:
         of_it = [one for one, told_by in found.unsure if told_by == group]
         for (number, source), shards in _gathered(of_it).items():
             lines.append(
-                f"MAY BEGIN ANEW, EMPTY: {shards}, which had come from group {source} by "
-                f"configuration {number}: group {group} has no leader to say who has them now. If "
-                f"it lost its majority too, recover it first"
+                f"MAY RESTART EMPTY: {shards}, received from group {source} in configuration "
+                f"{number}. Group {group} has no leader, so it is unknown whether the data "
+                "still exists. If that group has also lost its quorum, recover it first"
             )
     return lines
 

@@ -102,7 +102,7 @@ class Recoverer(Survivors):
         view = await client.newest()
         record = view.directory.groups.get(GroupId(gid))
         if record is None or record.uuid == RETIRED:
-            raise RecoveryRefused(f"the controller knows no group {gid}")
+            raise RecoveryRefused(f"the controller has no record of group {gid}")
         found = await self.plan(gid, record, directories)
         decided = decided_survivor(found.left, record)
         if decided is None:
@@ -112,10 +112,10 @@ class Recoverer(Survivors):
             number = await client.change(
                 Recover(GroupId(gid), record.uuid, uuid, member), expect=view.config.number
             )
-            self._progress(f"configuration {number}: group {gid} is {uuid.hex()[:8]} from here on")
+            self._progress(f"configuration {number}: group {gid} now has UUID {uuid.hex()[:8]}")
         else:
             choice, uuid, number = decided, record.uuid, view.config.number
-            self._progress(f"goes on: group {gid} is to be born on {choice.node}")
+            self._progress(f"resuming: group {gid} will be re-created on {choice.node}")
         await self._bootstrap_survivor(choice, uuid)
         await self._come_to(gid, choice.node, uuid, number, deadline)
         return choice.node, number
@@ -186,13 +186,13 @@ class Recoverer(Survivors):
         for config in (*configs, *configs[-1:] * again):
             newest = await client.change(Adopt(View(config, directory)))
             if lacks.configs:
-                self._progress(f"configuration {newest} is taken over from those who know it")
+                self._progress(f"restored configuration {newest} from other nodes")
         # After `Adopt`, so that its version is above all that were lost. It is put even if no node
         # that answers has a newer one: a silent node may, and would go by that for ever.
         users = heard if heard.version > kept.version else kept
         if users.version:
             await client.set_access(users.table, expected=kept.version)
-            self._progress(f"the users are those of version {users.version}, the newest known")
+            self._progress(f"restored version {users.version} of the user table, the newest known")
         view = await client.newest()
         await client.change(
             Adopt(View(view.config, with_recovery_marker(view.directory, births)))
@@ -210,7 +210,7 @@ class Recoverer(Survivors):
             uuid,
         )
         await self._ask(choice.node, REBIRTH, command, Reborn, STEP_SECONDS)
-        self._progress(f"group {choice.gid} is born again on {choice.node}")
+        self._progress(f"re-created group {choice.gid} on {choice.node}")
 
     async def _come_to(
         self, gid: int, node: str, uuid: bytes, number: int, deadline: float
@@ -227,8 +227,9 @@ class Recoverer(Survivors):
                 return
             if loop.time() > deadline:
                 raise Unavailable(
-                    f"group {gid} is decided, and not yet at configuration {number} on {node}: it "
-                    "may wait for another group; see `shardkv status`"
+                    f"the recovery of group {gid} is committed, but {node} has not reached "
+                    f"configuration {number} yet and may be waiting for another group; see "
+                    "`shardkv status`"
                 )
             await asyncio.sleep(PAUSE_SECONDS)
 
@@ -263,7 +264,7 @@ class Recoverer(Survivors):
         """
         if node not in self._nodes:
             known = ", ".join(sorted(self._nodes))
-            raise RecoveryRefused(f"no node {quoted(node)}; known are {known}")
+            raise RecoveryRefused(f"unknown node {quoted(node)}; known nodes: {known}")
         try:
             found = await self._ask(node, LEFT, AskLeft(gid), SurvivingReplica, ASK_SECONDS)
         except Refused as error:
@@ -273,25 +274,27 @@ class Recoverer(Survivors):
         if not dry_run:
             await self._delete(found)
         elif found.stopped != SUPERSEDED:
-            raise RecoveryRefused(f"the replica of group {gid} on {node} is not known to be former")
+            raise RecoveryRefused(
+                f"the replica of group {gid} on {node} is not known to be superseded"
+            )
         return True
 
     async def _delete(self, former: SurvivingReplica) -> None:
         gid = former.gid
         retire = Retire(gid, former.boot, former.uuid, former.replica)
         await self._ask(former.node, RETIRE, retire, Retired, STEP_SECONDS)
-        self._progress(f"{former.node}: its replica of the former group {gid} is deleted")
+        self._progress(f"{former.node}: deleted its replica of the superseded group {gid}")
 
 
 def check_history(choice: SurvivingReplica, missed: MissedChanges | None) -> None:
     """Raises RecoveryRefused: the controller cannot be taught all that it would have missed."""
     if missed is None:
         raise RecoveryRefused(
-            f"{choice.node} does not say which configurations it has; nothing was changed"
+            f"{choice.node} did not report which configurations it has; nothing was changed"
         )
     if missed.nowhere:
         numbers = ", ".join(str(number) for number in missed.nowhere)
         raise RecoveryRefused(
-            f"no node that answers has configuration {numbers}, and later ones are in use: nothing "
-            "was changed; start the nodes that are down, and run this again"
+            f"no responding node has configuration {numbers}, but later ones are in use; "
+            "nothing was changed. Start the nodes that are down and run the command again"
         )

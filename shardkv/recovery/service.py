@@ -110,7 +110,7 @@ class RecoveryService:
         transport.serve(RETIRE, rpc_handler(Retire, self._retire))
         self._feed.listen(self._look)
         self._asking = start_supervised_task(
-            self._ask_for_successors, "a former controller goes on"
+            self._ask_for_successors, "a superseded controller replica may keep running"
         )
 
     async def close(self) -> None:
@@ -147,7 +147,9 @@ class RecoveryService:
         try:
             stands = await self._groups.stands(gid, whole=bool(question.whole))
         except ReplicaAdvanced:
-            raise Refused("ABORTED", f"group {gid}'s replica here goes on; look again") from None
+            raise Refused(
+                "ABORTED", f"this node's replica of group {gid} has advanced; retry"
+            ) from None
         except StopReplica as error:
             raise Refused("FAILED_PRECONDITION", str(error)) from None
         if stands is None:
@@ -159,7 +161,7 @@ class RecoveryService:
     async def _rebirth(self, command: Rebirth) -> Reborn:
         gid, uuid = GroupId(command.gid), GroupUuid(command.new_uuid)
         if len(uuid) != 16:
-            raise Refused("INVALID_ARGUMENT", "a uuid has 16 bytes")
+            raise Refused("INVALID_ARGUMENT", "a UUID must be 16 bytes")
         async with self._changing:
             replica = self._meant(gid, command.boot, command.uuid, command.replica, uuid)
             if replica.record.uuid == uuid:
@@ -167,46 +169,50 @@ class RecoveryService:
             if gid != CONTROLLER:
                 await self._allowed(gid, uuid)
             self._check_unchanged(replica, command)
-            replica.stop("it is born again as another group")
+            replica.stop("it is being re-created as a new group by recovery")
             log.warning(
-                "group %d is born again from this node's replica, under uuid %s", gid, uuid.hex()
+                "re-creating group %d from this node's replica with UUID %s", gid, uuid.hex()
             )
             await self._groups.rebirth(gid, uuid)
             return Reborn(self._host.replicas[gid].id)
 
     def _meant(self, gid: GroupId, boot: int, uuid: bytes, id: int, new: bytes = b"") -> Replica:
         if boot != self._boot:
-            raise Refused("ABORTED", "this node was started again since; look again")
+            raise Refused("ABORTED", "this node has restarted in the meantime; retry")
         replica = self._host.replicas.get(gid)
         if replica is None:
             raise Refused("NOT_FOUND", f"this node has no replica of group {gid}")
         if replica.record.uuid == new:
             return replica
         if (replica.record.uuid, replica.id) != (uuid, id):
-            raise Refused("ABORTED", f"this node holds another replica of group {gid}; look again")
+            raise Refused("ABORTED", f"this node holds a different replica of group {gid}; retry")
         return replica
 
     async def _allowed(self, gid: GroupId, uuid: GroupUuid) -> None:
         record = (await self._newest()).directory.groups.get(gid)
         if record is None or record.uuid != uuid:
             raise Refused(
-                "FAILED_PRECONDITION", f"the controller knows group {gid} by another uuid"
+                "FAILED_PRECONDITION", f"the controller has a different UUID for group {gid}"
             )
         if [member.node for member in record.members] != [self._host.node]:
-            raise Refused("FAILED_PRECONDITION", f"group {gid} is to be born on another node")
+            raise Refused(
+                "FAILED_PRECONDITION", f"the controller chose another node to re-create group {gid}"
+            )
 
     async def _newest(self) -> View:
         try:
             return await self._client.newest(timeout=ASK_SECONDS)
         except ShardCtrlerError as error:
-            raise Refused("UNAVAILABLE", f"the controller does not confirm it: {error}") from None
+            raise Refused(
+                "UNAVAILABLE", f"cannot confirm the request with the controller: {error}"
+            ) from None
 
     def _check_still_here(self, replica: Replica) -> None:
         """While the controller was asked the replica may have gone, and another have come in its
         place: by healing, by another operator, because its group removed it."""
         if self._host.replicas.get(replica.gid) is not replica:
             raise Refused(
-                "ABORTED", f"this node holds another replica of group {replica.gid}; look again"
+                "ABORTED", f"this node holds a different replica of group {replica.gid}; retry"
             )
 
     def _check_unchanged(self, replica: Replica, command: Rebirth) -> None:
@@ -214,13 +220,17 @@ class RecoveryService:
         self._check_still_here(replica)
         core = replica.core
         if replica.stopped_because is not None and replica.stopped_because != SUPERSEDED:
-            raise Refused("FAILED_PRECONDITION", f"it has stopped: {replica.stopped_because}")
+            raise Refused(
+                "FAILED_PRECONDITION", f"the replica has stopped: {replica.stopped_because}"
+            )
         if replica.installing:
-            raise Refused("ABORTED", "it is taking in a snapshot; look again")
+            raise Refused("ABORTED", "the replica is installing a snapshot; retry")
         if replica.stopped_because is None and (replica.leads or core.leader != NO_REPLICA):
-            raise Refused("FAILED_PRECONDITION", f"group {replica.gid} has a leader: it lives")
+            raise Refused(
+                "FAILED_PRECONDITION", f"group {replica.gid} has a leader and needs no recovery"
+            )
         if core.log.last != (command.last_index, command.last_term):
-            raise Refused("ABORTED", "its log has changed since; look again")
+            raise Refused("ABORTED", "the replica's log has changed in the meantime; retry")
 
     async def _retire(self, command: Retire) -> Retired:
         gid = GroupId(command.gid)
@@ -230,20 +240,23 @@ class RecoveryService:
                 asked = (self._succeeded_at(to, replica) for to in self._client.endpoints)
                 if not any(await asyncio.gather(*asked)):
                     raise Refused(
-                        "FAILED_PRECONDITION", "no node that answers has a later group 0 than this"
+                        "FAILED_PRECONDITION",
+                        "no responding node has a newer incarnation of group 0",
                     )
             else:
                 record = (await self._newest()).directory.groups.get(gid)
                 if record is None or record.uuid == replica.record.uuid:
-                    raise Refused("FAILED_PRECONDITION", f"group {gid} means this very replica's")
+                    raise Refused(
+                        "FAILED_PRECONDITION", f"this replica of group {gid} is not superseded"
+                    )
             self._check_still_here(replica)
-            log.warning("replica %d of group %d is deleted: an operator says so", replica.id, gid)
+            log.warning("deleting replica %d of group %d at an operator's request", replica.id, gid)
             await self._groups.retire(gid)
         return Retired()
 
     async def _succeeded_at(self, to: Address, replica: Replica) -> bool:
         """Whether a node says that it has a replica of a group that was born from this one's."""
-        assert self._transport is not None, "it serves"
+        assert self._transport is not None, "serve() must be called first"
         question = AskLeft(replica.gid)
         left = await ask(
             self._transport, to, LEFT, SurvivingReplica, question, seconds=LEFT_SECONDS
@@ -262,7 +275,7 @@ class RecoveryService:
         under_way = self._looking is not None and not self._looking.done()
         if not under_way and any(self._differs(gid) for gid in self._host.replicas):
             self._looking = start_background_task(
-                self._silence(), "replicas of former groups go on"
+                self._silence(), "replicas of superseded groups may keep running"
             )
 
     def _differs(self, gid: GroupId) -> bool:
@@ -284,7 +297,7 @@ class RecoveryService:
                 view = await self._client.newest(timeout=ASK_SECONDS)
                 break
             except ShardCtrlerError as error:  # there may be no more news to bring it up again
-                log.info("not known whether a group was recovered: %s", error)
+                log.info("cannot check whether a group was recovered: %s", error)
                 await asyncio.sleep(PAUSE_SECONDS)
         for gid, replica in sorted(here.items(), key=lambda item: item[1].installing):
             record = view.directory.groups.get(gid)
@@ -325,5 +338,5 @@ class RecoveryService:
 
 
 def _silence(replica: Replica) -> None:
-    log.warning("group %d: replica %d falls silent: %s", replica.gid, replica.id, SUPERSEDED)
+    log.warning("group %d: stopping replica %d: %s", replica.gid, replica.id, SUPERSEDED)
     replica.stop(SUPERSEDED)

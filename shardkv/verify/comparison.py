@@ -46,7 +46,7 @@ POLL_SECONDS: Final = 0.02
 POLL_SECONDS_MAX: Final = 0.5
 RATE_BYTES: Final = 64 * 1024 * 1024
 """How many bytes a second each replica reads when an operator asks."""
-OLDER: Final = "it runs a version that cannot be asked"
+OLDER: Final = "the node's version does not support verification"
 
 Answer = TypeVar("Answer", bound=tuple[object, ...])
 
@@ -173,10 +173,8 @@ class Verifier:
         tickets = {node: one for node, one in zip(nodes, begun, strict=True) if type(one) is int}
         skipped = {node: one for node, one in zip(nodes, begun, strict=True) if type(one) is str}
         if group.leader not in tickets:
-            why = skipped.get(group.leader, "it is no member any more")
-            return Comparison(
-                group=group, skipped=skipped, trouble=f"{group.leader}, which leads it: {why}"
-            )
+            why = skipped.get(group.leader, "no longer a member")
+            return Comparison(group=group, skipped=skipped, trouble=f"leader {group.leader}: {why}")
         try:
             mark = Mark(group.gid, group.uuid)
             marked = await self._ask(group.leader, MARK, mark, Marked)
@@ -208,7 +206,7 @@ class Verifier:
         except Refused as error:
             return OLDER if error.code == "UNIMPLEMENTED" else error.message
         except (RpcError, BadAdmin):
-            return "it does not answer"
+            return "the node is not responding"
 
     async def _digests(
         self,
@@ -236,24 +234,24 @@ class Verifier:
                 if told is None:
                     if silent[node] < SILENT_MAX:
                         continue  # an answer may be lost
-                    skipped[node] = "it does not answer any more"
+                    skipped[node] = "the node stopped responding"
                 elif isinstance(told, str):
                     skipped[node] = told
                 elif told.state == WAITING:
                     if now < late:
                         continue
-                    skipped[node] = "it lags behind"
+                    skipped[node] = "the replica is lagging"
                 elif (told.index, told.term) != (marked.index, marked.term):
-                    raise _RetryComparison("another comparison came between; try again")
+                    raise _RetryComparison("another comparison interfered; try again")
                 elif told.state == DONE:
                     held[node] = {one.shard: one.digest for one in told.digests}
                 elif now < deadline:
                     continue
                 else:
-                    skipped[node] = f"not read in time: {told.bytes_read} bytes so far"
+                    skipped[node] = f"timed out after reading {told.bytes_read} bytes"
                 del left[node]
                 if node == group.leader and node in skipped:
-                    raise _RetryComparison(f"{node}, which led it: {skipped[node]}")
+                    raise _RetryComparison(f"leader {node}: {skipped[node]}")
             if left:
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, POLL_SECONDS_MAX)
@@ -273,5 +271,5 @@ class Verifier:
     ) -> Answer:
         to = self._places.get(node, "")
         if not to:
-            raise Refused("NOT_FOUND", f"it is not known where {node} is")
+            raise Refused("NOT_FOUND", f"the address of {node} is unknown")
         return await answer_of(self._transport, to, method, answer, question, seconds=CALL_SECONDS)

@@ -47,7 +47,7 @@ async def can_still_commit(
         )
         mark = admin.decode_reply(Marked, body)
     except (RpcError, BadAdmin) as error:
-        log.debug("group %d: %s took no entry: %s", gid, leads[0], error)
+        log.debug("group %d: %s did not append the marker entry: %s", gid, leads[0], error)
         return False
     await asyncio.sleep(COMMIT_SECONDS)
     now = await _leader(others, gid, uuid)

@@ -90,9 +90,7 @@ class Scrubber:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        self._task = start_supervised_task(
-            self._run, "replicas of groups led here are no longer compared"
-        )
+        self._task = start_supervised_task(self._run, "replica scrubbing has stopped on this node")
 
     async def close(self) -> None:
         await cancel_and_wait(self._task)
@@ -189,19 +187,20 @@ class Scrubber:
             text = f"{what}: the replica on {names} differs from the others"
         else:
             text = (
-                f"{what}: the replicas on {', '.join(found.held)} differ, and none is known wrong"
+                f"{what}: the replicas on {', '.join(found.held)} differ, and no majority "
+                "shows which is correct"
             )
         if (gid, shard) not in self._differences:
             self.found += max(1, len(odd))
             self._look_again_at = asyncio.get_running_loop().time() + AGAIN_SECONDS
             log.error("%s, at entry %d", text, found.index)
-        self._differences[gid, shard] = f"{text} (`shardkv ctl verify {gid}` says what to do)"
+        self._differences[gid, shard] = f"{text} (run `shardkv ctl verify {gid}` for next steps)"
 
     async def _condemn(self, found: Comparison, odd: DivergentReplica) -> None:
         try:
             await self._verifier().condemn(found, odd)
         except (RpcError, BadAdmin) as error:  # it is found again
-            log.warning("%s was not told that its replica differs: %s", odd.node, error)
+            log.warning("failed to notify %s that its replica has diverged: %s", odd.node, error)
 
     async def _compare(self, gid: GroupId, replica: Replica, shards: tuple[int, ...]) -> Comparison:
         voters = tuple(str(member.node) for member in replica.core.membership.voters)

@@ -91,7 +91,7 @@ class _DigestJob:
     def _captured(self, capture: Capture) -> None:
         self.capture, self.state = capture, READING
         self.index, self.term = capture.meta.last
-        self.task = start_background_task(self._read(capture), "a state was not hashed")
+        self.task = start_background_task(self._read(capture), "a replica's state was not hashed")
 
     async def _read(self, capture: Capture) -> None:
         try:
@@ -160,7 +160,10 @@ class VerifyService:
         """Wait for the next mark of a group here."""
         replica = self._replica(question.gid, question.uuid)
         if len(self._readings) >= READINGS_MAX:
-            raise Refused("RESOURCE_EXHAUSTED", f"{READINGS_MAX} states are being compared already")
+            raise Refused(
+                "RESOURCE_EXHAUSTED",
+                f"this node has reached its limit of {READINGS_MAX} concurrent comparisons",
+            )
         ticket = self._rng.getrandbits(62)
         self._readings[ticket] = _DigestJob(replica, question)
         self._remember(ticket)
@@ -174,7 +177,7 @@ class VerifyService:
         except Overloaded as error:
             raise Refused("RESOURCE_EXHAUSTED", str(error)) from None
         if placed is None:
-            raise Refused("ABORTED", "this node does not lead the group; look again")
+            raise Refused("ABORTED", "this node is not the group's leader; retry")
         return Marked(placed.index, placed.term)
 
     async def ask(self, question: Ask) -> VerifyProgress:
@@ -182,7 +185,7 @@ class VerifyService:
         reading = self._reading(question.ticket)
         if reading.replica.stopped_because is not None and reading.state == WAITING:
             raise Refused(
-                "FAILED_PRECONDITION", f"it has stopped: {reading.replica.stopped_because}"
+                "FAILED_PRECONDITION", f"the replica has stopped: {reading.replica.stopped_because}"
             )
         self._remember(question.ticket)
         done = reading.state == DONE
@@ -203,20 +206,20 @@ class VerifyService:
         """
         reading = self._reading(question.ticket)
         if reading.state != DONE or reading.digests.get(question.shard, b"") == question.digest:
-            raise Refused("FAILED_PRECONDITION", "this replica has the same as the others")
+            raise Refused(
+                "FAILED_PRECONDITION", "this replica is not known to differ from the others"
+            )
         replica = reading.replica
         gid = replica.gid
-        what = "all it holds" if gid == 0 else f"shard {question.shard}"
-        reason = (
-            f"{DIFFERS}: {', '.join(question.others)} agree about {what} at entry {reading.index}"
-        )
+        what = "the whole state" if gid == 0 else f"shard {question.shard}"
+        reason = f"{DIFFERS}: {', '.join(question.others)} agree on {what} at entry {reading.index}"
         if replica.stopped_because is None:
-            log.error("group %d: replica %d stops: %s", gid, replica.id, reason)
+            log.error("group %d: stopping replica %d: %s", gid, replica.id, reason)
             replica.stop(reason)
         if gid not in self._dropping:
             places = dict(zip(question.others, question.places, strict=False))
             work = start_background_task(
-                self._drop(replica, places), "a replica whose state differs stays"
+                self._drop(replica, places), "a diverged replica was not deleted"
             )
             self._dropping[gid] = work
             work.add_done_callback(lambda _: self._dropping.pop(gid, None))
@@ -229,34 +232,35 @@ class VerifyService:
         Args:
             places: Where the others of the group take clients' calls, by node.
         """
-        assert self._transport is not None, "a call has come by it"
+        assert self._transport is not None, "serve() must be called first"
         gid, uuid = replica.gid, replica.record.uuid
         while self._host.replicas.get(gid) is replica:
             await asyncio.sleep(DROP_SECONDS)
             if not await can_still_commit(self._transport, places, gid, uuid):
                 log.info(
-                    "group %d: the data of replica %d stays: the others need it", gid, replica.id
+                    "group %d: keeping the data of replica %d until the other voters can "
+                    "commit without it",
+                    gid,
+                    replica.id,
                 )
             elif self._host.replicas.get(gid) is replica:
                 log.warning(
-                    "group %d: the data of replica %d is deleted, for it differs: a new one is "
-                    "filled by the others", gid, replica.id,
+                    "group %d: deleting the data of diverged replica %d; it will be rebuilt "
+                    "from the other replicas", gid, replica.id,
                 )  # fmt: skip
                 await self._retire(gid)
 
     def _replica(self, gid: int, uuid: bytes) -> Replica:
         replica = self._host.replicas.get(GroupId(gid))
         if replica is None or replica.record.uuid != uuid:
-            raise Refused("NOT_FOUND", f"this node has no replica of this group {gid}")
+            raise Refused("NOT_FOUND", f"this node has no replica of group {gid} with that UUID")
         _check_runs(replica)
         return replica
 
     def _reading(self, ticket: int) -> _DigestJob:
         reading = self._readings.get(ticket)
         if reading is None:
-            raise Refused(
-                "NOT_FOUND", "no such comparison: it was let go, or the node started again"
-            )
+            raise Refused("NOT_FOUND", "unknown comparison: it expired, or the node restarted")
         return reading
 
     def _remember(self, ticket: int) -> None:
@@ -275,4 +279,4 @@ class VerifyService:
 
 def _check_runs(replica: Replica) -> None:
     if replica.stopped_because is not None:
-        raise Refused("FAILED_PRECONDITION", f"it has stopped: {replica.stopped_because}")
+        raise Refused("FAILED_PRECONDITION", f"the replica has stopped: {replica.stopped_because}")
