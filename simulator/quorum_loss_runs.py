@@ -353,7 +353,7 @@ class QuorumLossRun:
                 break
             except (ShardKVError, ShardCtrlerError, RpcError, BadAdmin) as error:
                 self._tell(f"{type(error).__name__}: {error}")
-                if "knows no group" in str(error):
+                if "has no record of group" in str(error):
                     # it is already abandoned, and the groups that waited for it are proceeding
                     break
                 if "the last one" in str(error):

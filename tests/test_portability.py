@@ -241,7 +241,7 @@ def test_up_notices_the_end_of_a_node_that_it_did_not_start(tmp_path: Path) -> N
         node.stdin.close()
         os.waitid(os.P_PID, node.pid, os.WEXITED | os.WNOWAIT)  # it stays a zombie
 
-        assert found.end() == "ended"
+        assert found.end() == "exited"
         found.close()
 
 

@@ -218,7 +218,8 @@ def quorum_risk(voters: int, alive: int) -> str:
     return (
         ""
         if alive >= needed
-        else f"the change would leave {alive} of {voters} voters alive, below the quorum of {needed}"
+        else f"the change would leave {alive} of {voters} voters alive, "
+        f"below the quorum of {needed}"
     )
 
 

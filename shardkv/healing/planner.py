@@ -502,7 +502,7 @@ class _Planner:
         name = name_of(group.gid)
         if not group.leader:
             self._why.append(
-                f"{name} has no leader; if it has lost its quorum, self-healing cannot repair "
+                f"{name} has no leader: if it has lost its quorum, self-healing cannot repair "
                 "it. Run `shardkv ctl recover plan` to see which replicas survive"
             )
         elif not group.changing:

@@ -127,8 +127,8 @@ def describe_assessment(found: Assessment) -> list[str]:
     )
     if choice.last_index > found.certain:
         lines.append(
-            f"uncertain: entries {found.certain + 1} to {choice.last_index} of {choice.node}, "
-            "which may never have been acknowledged or may have been rejected"
+            f"uncertain: entries {found.certain + 1} to {choice.last_index} of {choice.node} will "
+            f"also be kept, but may never have been acknowledged or may have been rejected"
         )
     if found.former:
         lines.append(

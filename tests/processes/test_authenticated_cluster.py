@@ -227,7 +227,7 @@ def test_a_cluster_is_born_protected_and_grows_by_nodes_that_have_its_secret(
 
         for given in ({}, {"SHARDKV_NODE_SECRET_FILE": str(other)}):
             assert start(1, **given)[0].wait(SOON) == 2
-            assert "give it the nodes' secret" in (tmp_path / "kv-1.log").read_text()
+            assert "give it the node secret" in (tmp_path / "kv-1.log").read_text()
             assert not (tmp_path / "kv-1" / "node").exists()
         start(1, **own), start(2, **own)
 
@@ -237,8 +237,8 @@ def test_a_cluster_is_born_protected_and_grows_by_nodes_that_have_its_secret(
 
         wait_for(copies, "three copies", 60, pause=0.2)
         assert run_program("ctl", "wait", "--timeout", "20", **asks, **own).status == 0
-        assert "admin_password_file changes nothing" in (tmp_path / "kv-1.log").read_text()
-        assert "admin_password_file changes nothing" not in (tmp_path / "kv-0.log").read_text()
+        assert "admin_password_file is ignored" in (tmp_path / "kv-1.log").read_text()
+        assert "admin_password_file is ignored" not in (tmp_path / "kv-0.log").read_text()
 
 
 def test_users_outlive_a_restore_and_a_lost_majority(tmp_path: Path) -> None:
@@ -266,7 +266,7 @@ def test_users_outlive_a_restore_and_a_lost_majority(tmp_path: Path) -> None:
         assert ask(here, "GET", "/livez", {})[0] == 200
         apply = ("ctl", "recover", "apply", "--cluster", cluster.cluster.hex(), "--timeout", "20")
         ended = cluster.cli(*apply, "0", SHARDKV_NODE_SECRET_FILE=str(n1 / "node.secret"))
-        assert (ended.status, "loaded user table" in ended.err) == (0, True), ended
+        assert (ended.status, "of the user table" in ended.err) == (0, True), ended
         wait_for(lambda: ask(here, "GET", "/status", ops)[0] == 200, "the users again")
         as_ops(cluster, *apply, "1")
         assert as_ops(cluster, "get", "a").out.strip() == b"1"
@@ -274,12 +274,12 @@ def test_users_outlive_a_restore_and_a_lost_majority(tmp_path: Path) -> None:
 
         init = ("init", "--node", "n4", "--join", here, "--data", str(tmp_path / "far" / "n4"))
         refused = cluster.cli(*init)
-        assert (refused.status, "give it the nodes' secret" in refused.err) == (2, True), refused
+        assert (refused.status, "give it the node secret" in refused.err) == (2, True), refused
         assert cluster.cli(*init, "--node-secret-file", str(n1 / "node.secret")).status == 0
 
         restored = Cluster(tmp_path / "new")
         flags = ("--data", str(restored.data), "--base-port", str(restored.base_port))
-        assert "2 users with the rights" in cluster.cli("restore", str(backup), *flags).err
+        assert "2 users with the permissions" in cluster.cli("restore", str(backup), *flags).err
     try:
         alone = restored.start_node(restored.data / "n2")  # it cannot hear the controller
         there = f"127.0.0.1:{restored.base_port + 10}"

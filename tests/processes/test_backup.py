@@ -267,7 +267,7 @@ def test_a_backup_that_is_cut_off_leaves_nothing_to_mistake(
         process.kill()
         process.wait()
 
-    refused(cluster.cli("backup", "verify", str(tmp_path / "b")), 1, "no directory")
+    refused(cluster.cli("backup", "verify", str(tmp_path / "b")), 1, "not a directory")
     refused(cluster.cli("backup", "verify", str(tmp_path / "b.partial")), 1, "no manifest")
     refused(cluster.cli("restore", str(tmp_path / "b.partial"), "--data", str(tmp_path / "n")), 1)
     assert not (tmp_path / "n").exists()
@@ -291,14 +291,14 @@ def test_where_no_backup_can_be(cluster: Cluster, tmp_path: Path) -> None:
     def backup(place: object, *flags: str) -> Ended:
         return cluster.cli("backup", str(place), *flags)
 
-    refused(backup(tmp_path / "file"), 1, "exists and is no directory")
+    refused(backup(tmp_path / "file"), 1, "exists and is not a directory")
     refused(backup(tmp_path / "full"), 1, "not empty")
-    refused(backup("/dev/full"), 1, "exists and is no directory")
+    refused(backup("/dev/full"), 1, "exists and is not a directory")
     refused(backup(tmp_path / "full" / ".." / "b"), 2, "'..'")
     refused(backup(tmp_path / "link"), 1, "not empty")
     refused(backup("-"), 2, "a backup is a directory")
-    refused(backup(tmp_path / "none" / "b"), 2, "no directory; make it first")
-    refused(backup(tmp_path / "b3"), 1, "no part of a backup")
+    refused(backup(tmp_path / "none" / "b"), 2, "not a directory; create it first")
+    refused(backup(tmp_path / "b3"), 1, "not part of a backup")
     refused(backup(""), 2)
     refused(cluster.cli("backup"), 2)
     refused(cluster.cli("backup", "verify", "a", "b"), 2, "one DIR")
@@ -335,7 +335,7 @@ def test_a_restore_that_fills_the_disk_takes_back_what_it_wrote(
     )  # fmt: skip
 
     assert done.returncode == 1, done
-    assert "is full or fails: nothing was made" in done.stderr.splitlines()[-1]
+    assert "is full or failing; nothing was restored" in done.stderr.splitlines()[-1]
     assert list(tmp_path.iterdir()) == []
 
 
@@ -367,10 +367,10 @@ DAMAGES = [
         id="a length damaged",
         marks=pytest.mark.release,
     ),
-    pytest.param(lambda d: cut(d / "group-2.rows", -1), "bytes, and the manifest", id="cut by 1"),
+    pytest.param(lambda d: cut(d / "group-2.rows", -1), "bytes, but the manifest", id="cut by 1"),
     pytest.param(
         lambda d: cut(d / "group-0.rows", 0),
-        "bytes, and the manifest",
+        "bytes, but the manifest",
         id="emptied",
         marks=pytest.mark.release,
     ),
@@ -388,7 +388,7 @@ DAMAGES = [
     ),
     pytest.param(
         lambda d: shutil.copy(d / "group-1.rows", d / "group-2.rows"),
-        "bytes, and the manifest|hash|snapshot",
+        "bytes, but the manifest|hash|snapshot",
         id="a file put in another's place",
     ),
     pytest.param(lambda d: (d / "manifest").unlink(), "no manifest", id="no manifest"),
@@ -406,7 +406,7 @@ DAMAGES = [
     ),
     pytest.param(
         lambda d: cut(d / "manifest", 0),
-        "no shardkv backup",
+        "does not belong to a shardkv backup",
         id="an empty manifest",
         marks=pytest.mark.release,
     ),
@@ -447,7 +447,9 @@ def test_where_no_restore_can_go(cluster: Cluster, backup: Path, tmp_path: Path)
     refused(restore(cluster.data), 1, "not empty")
     refused(restore(tmp_path / "a" / ".." / "b"), 2, "'..'")
     refused(restore(tmp_path / "new", "--nodes", "0"), 2)
-    refused(restore(tmp_path / "new", "--nodes", "2", "--replicas", "3"), 2, "needs as many nodes")
+    refused(
+        restore(tmp_path / "new", "--nodes", "2", "--replicas", "3"), 2, "requires at least 3 nodes"
+    )
     refused(cluster.cli("restore", str(tmp_path / "none"), "--data", str(tmp_path / "n")), 1)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["full"]
 

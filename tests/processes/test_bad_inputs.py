@@ -576,16 +576,20 @@ def test_dead_endpoints_are_skipped_and_twice_the_same_is_once(cluster: Cluster)
 # H: impossible administration
 
 ADMINISTRATION: list[tuple[list[str], int, str]] = [
-    (["join", "1=n1,n2"], 1, "group 1 exists already, on"),
-    (["join", "0=n1"], 2, "must name a group's id from 1 to 2147483647"),
-    (["join", "2147483648=n1"], 2, "must name a group's id from 1 to 2147483647"),
+    (["join", "1=n1,n2"], 1, "group 1 already exists on"),
+    (["join", "0=n1"], 2, "must have a group ID from 1 to 2147483647"),
+    (["join", "2147483648=n1"], 2, "must have a group ID from 1 to 2147483647"),
     (["join", "99999999999999=n1"], 2, "must be GID=NODE,NODE,..."),
-    (["join", "3=n9"], 1, "no node 'n9'; registered are n1, n2, n3"),
+    (["join", "3=n9"], 1, "unknown node 'n9'; registered nodes: n1, n2, n3"),
     (["join", "3=n1,n9"], 1, "no node 'n9'"),
-    (["join", "3=n1,n1"], 2, "group 3: a node is named twice"),
-    (["join", "3=n1", "3=n2"], 2, "a group is named twice"),
-    (["join", "3=n1"], 1, "it has one copy: with that disk its shards would be gone. Name 3 nodes"),
-    (["remove-replica", "1", "n1"], 1, "group 1 as asked for: it has 2 copies"),
+    (["join", "3=n1,n1"], 2, "group 3: a node is listed more than once"),
+    (["join", "3=n1", "3=n2"], 2, "a group is listed more than once"),
+    (
+        ["join", "3=n1"],
+        1,
+        "with only 1 replica, losing that disk loses the group's data. Specify 3 nodes",
+    ),
+    (["remove-replica", "1", "n1"], 1, "group 1 would be under-replicated: with only 2 replicas"),
     (["join", "3=" + ",".join(["n1"] * 10)], 2, "group 3: "),
     (["leave", "7"], 1, "group 7 does not take part"),
     (["leave", "0"], 1, "group 0 does not take part"),
@@ -618,7 +622,7 @@ def test_a_change_that_was_decided_and_cut_off_is_run_again(cluster: Cluster) ->
     for words in (["1=n1,n2,n3"], ["1=n3,n2,n1", "2=n1,n2,n3"]):
         again = cluster.cli("ctl", "join", *words)
         assert (again.status, again.out) == (0, b"config %s\n" % number), again
-        assert again.err == "shardkv ctl join: it is so already\n"
+        assert again.err == "shardkv ctl join: nothing to do: the groups have already joined\n"
     tried = cluster.cli("ctl", "join", "1=n1,n2,n3", "--dry-run")
     assert (tried.status, tried.out) == (0, b"config %s: it is so already\n" % number), tried
 

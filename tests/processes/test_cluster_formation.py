@@ -4,6 +4,7 @@ under load, an address that changes, a node that is killed anywhere in its birth
 import asyncio
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -161,7 +162,7 @@ def test_a_pod_that_lost_its_volume_comes_back_as_a_stranger_and_is_replaced(pod
 
     pods.start("kv-2")
 
-    lost = "counts a replica here that is lost"
+    lost = "is lost or has not been created yet"
     wait_for(
         lambda: pods.probe("kv-2", "ready") == 1 and lost in pods.said, "not ready", 60, pause=0.05
     )
@@ -200,7 +201,7 @@ def test_copies_come_with_the_nodes(pods: Pods) -> None:
         90,
         pause=ASK_SECONDS,
     )
-    assert "copies" not in pods.command("status")
+    assert not re.search(r"has \d+ of \d+ replicas|copies", pods.command("status"))
     pods.kill("kv-0")
     shutil.rmtree(pods.volume("kv-0") / "node")
     assert pods.command("get", "a") == "one"
@@ -225,7 +226,7 @@ def test_a_blank_node_is_alive_and_says_what_it_waits_for(pods: Pods) -> None:
 
     silent = pods.client_of("kv-2")
     wait_for(
-        lambda: pods.probe("kv-0", "ready") == 1 and f"{silent} must answer" in pods.said,
+        lambda: pods.probe("kv-0", "ready") == 1 and f"{silent} must respond" in pods.said,
         "what kv-0 waits for",
         pause=ASK_SECONDS,
     )

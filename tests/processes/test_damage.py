@@ -358,7 +358,7 @@ def test_a_second_process_on_a_directory_is_refused(cluster: Cluster, warm: Warm
     again = warm.run("node", "--data", str(running))
     assert again.status == 5, "also after the first refusal"
     second = warm.run("up", "--data", str(cluster.data))
-    assert second.status == 5 and "`shardkv up` runs there" in second.err
+    assert second.status == 5 and "`shardkv up` is already running there" in second.err
     assert cluster.runs("n1")
 
 

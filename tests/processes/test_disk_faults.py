@@ -42,7 +42,7 @@ def test_a_full_disk_ends_the_node_and_nothing_else(tmp_path: Path, which: str) 
             await asyncio.to_thread(cluster.wait_ended, victim)
             assert full.seconds() < 3, "at the first write that fails"
             how, _ = cluster.obituary(victim)
-            assert how == "ended with status 4"
+            assert how == "exited with status 4"
             assert "storage failed" in cluster.complaints()
             assert "storage failed" in (node.data / "node.log").read_text()
             await load.some(150)  # the others serve
@@ -187,7 +187,7 @@ def end_all(cluster: Cluster) -> None:
             cluster.kill(name)
             continue
         how, _ = cluster.obituary(name)
-        assert how == "ended with status 4", f"{name} {how}: a failed sync ends it"
+        assert how == "exited with status 4", f"{name} {how}: a failed sync ends it"
         by_itself += 1
     assert by_itself >= 2, "nothing is done without a majority that writes"
 

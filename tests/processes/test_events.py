@@ -31,12 +31,12 @@ def test_a_death_is_noted_at_its_time_though_nobody_looked(tmp_path: Path) -> No
         time.sleep(8)  # in which nobody asks anybody anything
 
         told = events(cluster, "n1")
-        (death,) = [event for event in told if event["text"] == "n3 does not answer"]
+        (death,) = [event for event in told if event["text"] == "n3 is not responding"]
         assert abs(datetime.fromisoformat(death["at"]).timestamp() - killed) < 3
         assert any("leads group 1" in event["text"] for event in told)
         assert "configuration 1" in [event["text"] for event in told]
 
         cluster.restart("n3")
-        wait_for(lambda: "n3 answers again" in texts(cluster, "n1"), "n3 to be noted")
+        wait_for(lambda: "n3 is responding again" in texts(cluster, "n1"), "n3 to be noted")
         kept = Path(cluster.nodes["n1"].data / "events.jsonl").read_text()
-        assert "n3 does not answer" in kept, "the log outlives the process"
+        assert "n3 is not responding" in kept, "the log outlives the process"

@@ -72,7 +72,7 @@ def test_a_leaders_disk_fills_up_to_the_last_byte(tmp_path: Path) -> None:
 
             disk.fill_up()
             await asyncio.to_thread(cluster.wait_ended, victim, 30)
-            assert cluster.obituary(victim)[0] == "ended with status 4"
+            assert cluster.obituary(victim)[0] == "exited with status 4"
             assert "storage failed" in cluster.complaints()
             await load.some(300)
 
@@ -89,7 +89,7 @@ def test_a_leaders_disk_fills_up_to_the_last_byte(tmp_path: Path) -> None:
             process = cluster.restart(victim, wait=False)
             assert await asyncio.to_thread(process.wait, 20) == 4, "and there is no second ballast"
             said = (cluster.directory / f"{victim}.err").read_text()
-            assert "bytes are free, and a node needs" in said and "Free some space" in said
+            assert "bytes are free, but a node needs" in said and "Free some space" in said
             assert "Traceback" not in said
             await load.some(300)
 

@@ -39,7 +39,7 @@ def test_new_nodes_get_their_share_and_give_it_back(tmp_path: Path) -> None:
         wanted = [str(number).encode() for number in range(200)]
         for number in (4, 5, 6):
             add_node(cluster, number)
-        planned = b"found group 2 on n4, n5, n6, so that new nodes get their share"
+        planned = b"create group 2 on n4, n5, n6 to rebalance shards onto the new nodes"
         wait_for(lambda: planned in cluster.cli("ctl", "plan").out, "healing's next look")
         assert "healing: in" in cluster.cli("status").out.decode()
 

@@ -95,7 +95,7 @@ def test_a_node_killed_for_good_is_made_up_for(tmp_path: Path, victim: str) -> N
             await load.finish()
             report = await told(cluster)
             assert report["nodes"][gone]["health"] == "dead"
-            assert any(f"replica of {gone}" in line for line in report["done"])
+            assert any(f"replica on {gone} with" in line for line in report["done"])
         status = await asyncio.to_thread(cluster.cli, "status")
         line = next(line for line in status.out.decode().splitlines() if line.startswith(gone))
         assert ("DEAD" in line or "SUSPECT" in line) and "s ago" in line and status.status == 1

@@ -88,7 +88,7 @@ def test_a_node_that_may_open_too_few_files_says_how_many_it_needs(tmp_path: Pat
     refused = _node(tmp_path, files=64)
 
     assert refused.returncode == Exit.USAGE
-    assert "may open 64 files, and a node needs 1024" in refused.stderr
+    assert "open file limit is 64, but a node needs at least 1024" in refused.stderr
 
 
 def test_ctrl_c_is_how_a_watch_of_the_status_ends(cluster: Cluster) -> None:

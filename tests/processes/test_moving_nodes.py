@@ -114,7 +114,7 @@ def without(cluster: Cluster, name: str) -> None:
     assert cluster.interrupt() == 0
     cluster.kill("n3")  # the test started it again itself
     refused = cluster.cli("up", "--data", str(cluster.data))
-    assert refused.status == 4 and f"take {name} out of the `nodes:`" in refused.err, refused
+    assert refused.status == 4 and f"remove {name} from `nodes:`" in refused.err, refused
     file = cluster.data / "cluster.yaml"
     listed = YAML(typ="safe").load(file.read_text())
     gone = listed["nodes"].pop(name)
@@ -199,7 +199,7 @@ def how_it_ended(cluster: Cluster, name: str) -> int | None:
     if process is not None:
         return process.wait(STOP_SECONDS_MAX)
     words = cluster.obituary(name)[0].split()
-    return int(words[-1]) if words[:2] == ["ended", "with"] else None
+    return int(words[-1]) if words[:2] == ["exited", "with"] else None
 
 
 def longest_wait(load: Load, since: float) -> float:
@@ -211,7 +211,7 @@ def longest_wait(load: Load, since: float) -> float:
 def handed_over(node: Node) -> tuple[int, float]:
     """How many leaderships its last stop handed over, and in how many seconds."""
     lines = (node.data / "node.log").read_text().splitlines()
-    line = next(line for line in reversed(lines) if "leaderships handed over" in line)
+    line = next(line for line in reversed(lines) if "transferred leadership" in line)
     facts = dict(word.partition("=")[::2] for word in line.split() if "=" in word)
     assert facts["kept"] == "[]", line
     return int(facts["groups"]), float(facts["seconds"])

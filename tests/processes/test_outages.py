@@ -15,7 +15,7 @@ from shardkv import aio
 from shardkv.errors import OutcomeUnknown, Unavailable
 from tests.support.processes import PROGRAM, Cluster, Warm, environment, running, wait_for
 
-SAID = "1 of 3 nodes answers, 2 are needed: start n1 or n3 "
+SAID = "1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3 "
 
 
 def told(cluster: Cluster, *words: str) -> tuple[int, str]:
@@ -65,7 +65,9 @@ def test_who_is_missing_is_said_by_all_commands_and_errors(tmp_path: Path) -> No
 
         cluster.kill("n2")
         status, err = told(cluster, "ctl", "query", "--timeout", "1")
-        assert status == 3 and "none of 3 nodes answers: start them (shardkv node" in err, err
+        assert (
+            status == 3 and "none of the 3 nodes is responding: start them (shardkv node" in err
+        ), err
         cluster.crash()
         for words in (["get", "a"], ["ctl", "query"], ["status"]):
             status, err = told(cluster, *words, "--timeout", "1")
@@ -103,7 +105,10 @@ def test_to_wait_for_a_cluster_may_begin_before_any_node_answers(tmp_path: Path)
             cwd=cluster.directory, env=environment(),
         ) as waiting:  # fmt: skip
             assert waiting.stderr is not None
-            assert "waiting: nothing was done: none of 3 nodes answers" in waiting.stderr.readline()
+            assert (
+                "waiting: nothing was done: none of the 3 nodes is responding"
+                in waiting.stderr.readline()
+            )
             cluster.start("--nodes", "3")
             assert waiting.communicate(timeout=60)[0] == "every group is whole\n"
 

@@ -40,7 +40,7 @@ FOR_LONG: dict[str, Outcome] = {
     "shardkv ctl plan": (0, ""),
     "shardkv ctl explain s12": (0, r"^shard 12: serving$"),
     "shardkv backup ./backup-1": (0, r"^backup backup-1: cluster "),
-    "shardkv ctl recover plan 1": (0, "^group 1: a majority lives"),
+    "shardkv ctl recover plan 1": (0, "^group 1: has a quorum or a leader"),
     "shardkv bench --clients 100": (0, r"100 in flight +[\d,]+/s"),
 }
 

@@ -88,8 +88,8 @@ def test_two_of_three_nodes_are_lost_and_the_third_goes_on(tmp_path: Path) -> No
 
         said = done(cluster.cli("ctl", "recover", "plan", "0"))
         assert "n1: replica 1" in said
-        assert "n2: no answer" in said
-        assert "MAY BE GONE: acknowledged writes in entries" in said
+        assert "n2: no response" in said
+        assert "MAY BE LOST: acknowledged writes in entries" in said
         apply = ("ctl", "recover", "apply")
         refused(cluster.cli(*apply, "0", "--cluster", "00" * 16), 1, "is not the id")
         refused(cluster.cli(*apply, "0"), 2, "--cluster")
@@ -100,7 +100,7 @@ def test_two_of_three_nodes_are_lost_and_the_third_goes_on(tmp_path: Path) -> No
             assert (plan["choice"], plan["alive"]) == ("n1", False)
             assert plan["acknowledged_may_be_gone"] is True
             foretold = done(cluster.cli(*apply, gid, "--cluster", identity, "--dry-run"))
-            assert "MAY BE GONE" in foretold and f"group {gid}: go on from n1" in foretold
+            assert "MAY BE LOST" in foretold and f"group {gid}: go on from n1" in foretold
             ended = cluster.cli(*apply, gid, "--cluster", identity, "--timeout", "30")
             assert f"group {gid} goes on from n1, in configuration" in done(ended)
         refused(cluster.cli(*apply, "1", "--cluster", identity), 1, "nothing to recover")
@@ -167,7 +167,12 @@ def test_the_longest_survivor_is_found_in_a_directory_too(tmp_path: Path) -> Non
         )
         assert contents(data) == before
         apply = ("ctl", "recover", "apply", "0", "--cluster", identity)
-        refused(cluster.cli(*apply, "--data-dir", str(data)), 1, "n2 holds more", "start that node")
+        refused(
+            cluster.cli(*apply, "--data-dir", str(data)),
+            1,
+            "n2 has a longer log",
+            "start that node",
+        )
         refused(cluster.cli(*plan, "--data-dir", str(cluster.nodes["n1"].data)), 5, "in use")
         refused(cluster.cli(*plan, "--data-dir", str(tmp_path)), 4, "not initialized")
         stranger = tmp_path / "stranger"
@@ -202,7 +207,7 @@ def test_a_group_that_is_lost_whole_is_given_up(tmp_path: Path) -> None:
             refused(cluster.cli("ctl", "forget", "n6", *flags), 1, "`shardkv ctl recover plan 1`")
         explained = cluster.cli("ctl", "explain", "1")
         assert (explained.status, b"group 1: leaderless" in explained.out) == (1, True), explained
-        assert "nothing is left" in done(cluster.cli("ctl", "recover", "plan", "1"))
+        assert "no replica found" in done(cluster.cli("ctl", "recover", "plan", "1"))
         refused(
             cluster.cli("ctl", "recover", "apply", "1", "--cluster", identity), 1, "no running node"
         )
@@ -237,7 +242,9 @@ def test_a_group_that_is_lost_whole_is_given_up(tmp_path: Path) -> None:
         retire = ("ctl", "retire", "1", "n6", "--cluster", identity)
         wait_for(lambda: succeeds(cluster, retire), "the former replica to be silent, and deleted")
         assert "nothing to do" in done(cluster.cli(*retire))
-        refused(cluster.cli("ctl", "retire", "2", "n1", "--cluster", identity), 1, "this very")
+        refused(
+            cluster.cli("ctl", "retire", "2", "n1", "--cluster", identity), 1, "is not superseded"
+        )
 
 
 @pytest.mark.release

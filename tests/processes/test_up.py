@@ -208,8 +208,8 @@ def _status_and_ctl(cluster: Cluster) -> None:
         ("leave", "1", "2"): "group 2 is the last one",
         ("move", "8", "1"): "8",
         ("move", "0", "7"): "7",
-        ("join", "3=n9"): "no node 'n9'; registered are n1, n2, n3",
-        ("join", "1=n1,n2"): "group 1 exists already, on",
+        ("join", "3=n9"): "unknown node 'n9'; registered nodes: n1, n2, n3",
+        ("join", "1=n1,n2"): "group 1 already exists on",
     }
     for arguments, words in refusals.items():
         assert words in refusal(cluster, "ctl", *arguments)
@@ -261,7 +261,7 @@ def _nobody_else_gets_in(cluster: Cluster) -> None:
     """Directory, ports, flags: each refusal within a moment, and nothing touched."""
     second = run_program("up", "--data", str(cluster.data))
     assert second.status == 5
-    assert "`shardkv up` runs there" in second.err
+    assert "`shardkv up` is already running there" in second.err
     node = run_program("node", "--data", str(cluster.data / "n1"))
     assert node.status == 5
     assert "in use by process " in node.err
@@ -282,11 +282,14 @@ def test_a_node_that_runs_by_hand_takes_part_and_is_left_alone(cluster: Cluster)
     assert cluster.runs("n2") and not cluster.runs("n1")
 
     cluster.start("--nodes", "3")
-    assert f"n2 runs already, process {by_hand.pid}: it is not stopped" in cluster.complaints()
+    assert (
+        f"n2 is already running as process {by_hand.pid}; it will not be stopped"
+        in cluster.complaints()
+    )
     assert cluster.nodes["n2"].pid == by_hand.pid
     assert ask(cluster, "get", "kept") == b"value"
     by_hand.kill()
-    assert cluster.obituary("n2")[0] == "ended"
+    assert cluster.obituary("n2")[0] == "exited"
     assert cluster.interrupt() == 0
 
 
@@ -345,7 +348,7 @@ def test_flags_that_contradict_the_directory_are_refused(cluster: Cluster) -> No
     for flag, value in {"--nodes": "5", "--shards": "9", "--groups": "3"}.items():
         refused = run_program("up", "--data", str(cluster.data), flag, value)
         assert refused.status == 2
-        assert f"{flag} {value} contradicts the cluster" in refused.err
+        assert f"{flag} {value} conflicts with the cluster" in refused.err
 
 
 @pytest.mark.release
@@ -364,7 +367,7 @@ def test_a_node_joins_with_a_group_and_the_first_group_leaves(
                         "127.0.0.1:9999", "--join", cluster.endpoints[0])  # fmt: skip
     assert (taken.status, "node n4 is already running" in taken.err) == (1, True)
 
-    assert "Name 3 nodes" in refusal(cluster, "ctl", "join", "3=n4,n1")
+    assert "Specify 3 nodes" in refusal(cluster, "ctl", "join", "3=n4,n1")
     assert ask(cluster, "ctl", "join", "3=n4,n1", "--few-copies") == b"config 2\n"
     assert ask(cluster, "ctl", "leave", "1") == b"config 3\n"
     assert ask(cluster, "ctl", "leave", "1") == b"config 3\n", "after an answer that was lost"

@@ -300,9 +300,9 @@ def test_a_cluster_of_before_is_upgraded_node_by_node_and_then_protected(tmp_pat
         for name in ("n1", "n2"):
             node_secret.write(cluster.nodes[name].data, secret)
             world.upgrade(name)
-        assert told(cluster.cli(*first_user)) == (1, "n3 runs an older version: upgrade it first")
+        assert told(cluster.cli(*first_user)) == (1, "n3 runs an older version; upgrade it first")
         world.upgrade("n3")
-        assert "n3 could not prove to be of this cluster" in cluster.cli(*first_user).err
+        assert "n3 could not authenticate to the other nodes" in cluster.cli(*first_user).err
         node_secret.write(cluster.nodes["n3"].data, secret)
         world.upgrade("n3")
 

@@ -67,7 +67,7 @@ def test_a_replica_that_differs_is_named_and_the_command_replaces_it(tmp_path: P
             await asyncio.to_thread(cluster.wait_ended, "n2")
             shard = await alter(cluster.nodes["n2"].data, GroupId(1))
             partly = await asyncio.to_thread(verified, cluster, 3, "1")
-            assert "group 1: n2 not compared: it does not answer" in partly
+            assert "group 1: n2 not compared: the node is not responding" in partly
             await asyncio.to_thread(cluster.restart, "n2")
             await eyes.whole()
 

@@ -202,7 +202,7 @@ def test_a_chunk_is_given_again_and_none_is_passed_over() -> None:
         first = await ask(NEXT, NextChunk(opened.stream, 0))
         assert await ask(NEXT, NextChunk(opened.stream, 0)) == first, "its answer was lost"
         for number in (2, 7):
-            with pytest.raises(Refused, match="chunk 0 was given last"):
+            with pytest.raises(Refused, match="the last one sent was 0"):
                 await ask(NEXT, NextChunk(opened.stream, number))
         await admin.close()
 
@@ -257,15 +257,15 @@ def test_a_cut_that_does_not_fit_together_is_found_on_the_rows() -> None:
 
         assert two.number == one.number + 1
         torn = {**two.contents, GroupId(1): one.contents[GroupId(1)]}
-        with pytest.raises(BackupDamaged, match="stands at configuration"):
+        with pytest.raises(BackupDamaged, match="is at configuration"):
             check_cut(torn)
         missing = {gid: found for gid, found in two.contents.items() if gid != 2}
-        with pytest.raises(BackupDamaged, match="names groups"):
+        with pytest.raises(BackupDamaged, match="lists groups"):
             check_cut(missing)
         served = two.contents[GroupId(1)].phases
         for phases in (served[1:], (*served, two.contents[GroupId(2)].phases[0])):
             wrong = {**two.contents, GroupId(1): two.contents[GroupId(1)]._replace(phases=phases)}
-            with pytest.raises(BackupDamaged, match="group 1 serves other shards"):
+            with pytest.raises(BackupDamaged, match="group 1 does not serve exactly the shards"):
                 check_cut(wrong)
         await clerk.close()
         await admin.close()

@@ -247,7 +247,7 @@ def test_a_drain_whose_target_dies_says_so_and_continues_when_a_node_joins() -> 
         with pytest.raises(MembersRefused, match=r"n5 is dead.* n2 is still draining"):
             await scene.drain("n2")
 
-        assert "keeps its replica on the draining n2: no active node" in scene.plan()
+        assert "cannot move its replica off the draining node n2: no active node" in scene.plan()
         await scene.cluster.add_node()
         await scene.reaches(n2=DRAINED, n4=DRAINED)
         assert scene.voters() == [["n1", "n3", "n6"]] * 2
@@ -276,7 +276,7 @@ def test_a_drain_waits_for_a_target_that_is_restarting(rival: str, policy: HealP
 def test_a_drain_reports_a_timeout_and_is_cancelled_by_uncordon() -> None:
     async def story(scene: Scene) -> None:
         scene.nodes["n4"].kill()
-        with pytest.raises(Unfinished, match=r"n4 does not answer.* n3 is still draining"):
+        with pytest.raises(Unfinished, match=r"n4.* is not responding.* n3 is still draining"):
             await scene.drain("n3", seconds=1)
         command = asyncio.ensure_future(scene.drain("n3"))
         await asyncio.sleep(1)

@@ -158,7 +158,9 @@ def test_a_node_that_returns_before_its_successor_has_caught_up_is_kept() -> Non
         await until(lambda: whole_without(cluster, "n7"), BOUND, "whole")
         ids = given(cluster)
         await lasting(2 * GRACE, lambda: given(cluster) == ids, "and nothing more is done")
-        (done,) = [line for line in healer(cluster).report().done if line.startswith("take back")]
+        (done,) = [
+            line for line in healer(cluster).report().done if line.startswith("cancel adding")
+        ]
         assert done.endswith("n3 is back")
 
     play(story, "returns", nodes=7, groups=1)

@@ -287,7 +287,7 @@ def test_what_would_cost_a_quorum_is_refused_without_any_effect() -> None:
             (MemberChange(2, (), ("n2",)), "would leave 1 of 2 alive"),
             (MemberChange(0, (), ("n1",)), "would leave 1 of 2 alive"),
             (MemberChange(1, (), ("n4", "n5", "n6")), "the last replica of group 1"),
-            (MemberChange(9, ("n4",)), "there is no group 9"),
+            (MemberChange(9, ("n4",)), "group 9 does not exist"),
         ):
             with pytest.raises(MembersRefused, match=reason):
                 await operators.change(change)

@@ -63,7 +63,7 @@ def test_a_group_goes_on_from_its_leader_and_nothing_is_lost(seed: int) -> None:
         view = await world.admin.newest()
         plan = await world.recoverer.plan(1, view.directory.groups[G1])
         assert plan.choice is not None and plan.choice.node == leader.name
-        assert any("MAY BE GONE" in line for line in describe_assessment(plan))
+        assert any("MAY BE LOST" in line for line in describe_assessment(plan))
 
         now = asyncio.get_running_loop().time()
         node, number = await world.recoverer.apply(world.admin, 1, deadline=now + 20)
@@ -263,7 +263,7 @@ def test_two_operators_at_once(seed: int) -> None:
             1, survivor.boot, survivor.uuid, survivor.replica, survivor.last_index,
             survivor.last_term, b"f" * 16,
         )  # fmt: skip
-        with pytest.raises(RpcError, match="another uuid"):
+        with pytest.raises(RpcError, match="a different UUID"):
             await world.transport.call(b.address, REBIRTH, admin.encode(forged), timeout=5)
         now = asyncio.get_running_loop().time()
         both = await asyncio.gather(
@@ -296,7 +296,7 @@ def test_an_apply_that_dies_half_way_is_finished_by_another(at: str) -> None:
         now = asyncio.get_running_loop().time()
         recoverer = world.recoverer
         first = asyncio.ensure_future(recoverer.apply(world.admin, 1, deadline=now + 20))
-        marks = {"the controller's word": "from here on", "the birth": "born again"}
+        marks = {"the controller's word": "now has UUID", "the birth": "re-created group"}
         while not any(marks[at] in line for line in world.said):
             assert not first.done(), first
             await asyncio.sleep(0.0001)
@@ -498,7 +498,7 @@ def test_who_was_removed_stays_out_when_the_controller_goes_on_without_that(cut_
         deadline = asyncio.get_running_loop().time() + 40
         if cut_off:
             begun = asyncio.ensure_future(world.recoverer.apply(world.admin, 0, deadline=deadline))
-            while not any("born again" in line for line in world.said):  # noqa: ASYNC110
+            while not any("re-created group" in line for line in world.said):  # noqa: ASYNC110
                 await asyncio.sleep(0.0001)
             begun.cancel()
 
@@ -541,7 +541,7 @@ def test_a_controller_that_was_born_and_not_taught_is_taught_by_the_next_apply(
         await asyncio.sleep(1.0)
         now = asyncio.get_running_loop().time()
         first = asyncio.ensure_future(world.recoverer.apply(world.admin, 0, deadline=now + 20))
-        while not any("born again" in line for line in world.said):
+        while not any("re-created group" in line for line in world.said):
             assert not first.done(), first
             await asyncio.sleep(0.0001)
         first.cancel()

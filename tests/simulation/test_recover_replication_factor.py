@@ -29,7 +29,7 @@ def test_a_wish_does_not_pass_for_what_a_newly_born_controller_must_be_taught() 
         await asyncio.sleep(1.0)
         now = asyncio.get_running_loop().time()
         first = asyncio.ensure_future(world.recoverer.apply(world.admin, 0, deadline=now + 20))
-        while not any("born again" in line for line in world.said):
+        while not any("re-created group" in line for line in world.said):
             assert not first.done(), first
             await asyncio.sleep(0.0001)
         first.cancel()

@@ -39,7 +39,7 @@ def test_a_cluster_that_began_with_one_node_gets_its_copies(seed: int) -> None:
         clients = Clients(cluster, seed)
         await cluster.add_node()
         await lasting(10.0, lambda: counts(cluster) == [1, 1, 1], "two copies are no better")
-        assert "group 1 has 1 of 3 copies: add 1 node" in healer(cluster).report().why
+        assert "group 1 has 1 of 3 replicas: add 1 node" in healer(cluster).report().why
 
         await cluster.add_node()
 

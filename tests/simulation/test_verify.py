@@ -294,7 +294,7 @@ def test_a_silent_replica_does_not_keep_the_others_from_being_compared() -> None
 
         found = await compared(cluster, G1)
 
-        assert dict(found.skipped) == {node: "it does not answer"}
+        assert dict(found.skipped) == {node: "the node is not responding"}
         assert len(found.held) == 2 and found.verdict == ((), (), {})
 
     play(story, 3, groups=1)

@@ -62,12 +62,12 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
         pytest.param(BLANK, BootstrapGroup(1, "n1"), id="nothing is there: the founder founds"),
         pytest.param(
             BLANK | {"n3": None},
-            Wait("n3 must answer before group 1 is created"),
+            Wait("n3 must respond before group 1 can be created"),
             id="a silent node might hold the group already",
         ),
         pytest.param(
             BLANK | {"n4": None},
-            Wait("n4 must answer before group 1 is created"),
+            Wait("n4 must respond before group 1 can be created"),
             id="even one that is not wished for",
         ),
         pytest.param(
@@ -115,7 +115,7 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
                 "n1": node("n1", BORN._replace(learners=(member(2, "n2"),))),
                 "n2": node("n2", replica(2)),
             },
-            Wait("n2 catches up in group 1"),
+            Wait("n2 is catching up in group 1"),
             id="a filled learner catches up by itself",
         ),
         pytest.param(
@@ -125,7 +125,7 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
                 "n2": node("n2", replica(2)),
                 "n3": node("n3", replica(3)),
             },
-            Wait("n2, n3 catch up in group 1"),
+            Wait("n2, n3 are catching up in group 1"),
             id="so do two",
         ),
         pytest.param(

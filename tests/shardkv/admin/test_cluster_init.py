@@ -104,8 +104,11 @@ def test_one_node_is_a_cluster_of_single_voters() -> None:
 @pytest.mark.parametrize(
     ("flags", "said"),
     [
-        ({"nodes": 2, "replicas": 3}, "--replicas 3 needs as many nodes, there are 2"),
-        ({"nodes": 64, "base_port": 65000}, "leaves no room for 64 nodes"),
+        (
+            {"nodes": 2, "replicas": 3},
+            "--replicas 3 requires at least 3 nodes, but the cluster has 2",
+        ),
+        ({"nodes": 64, "base_port": 65000}, "too high: the ports of 64 nodes"),
     ],
 )
 def test_flags_that_do_not_fit_together_are_refused(flags: dict[str, int], said: str) -> None:
@@ -170,7 +173,7 @@ def test_a_flag_that_contradicts_the_cluster_is_refused(
     prepare(plan(tmp_path))
     before = files(tmp_path)
 
-    with pytest.raises(ConfigError, match=f"--{flag.replace('_', '-')} {value} contradicts"):
+    with pytest.raises(ConfigError, match=f"--{flag.replace('_', '-')} {value} conflicts with"):
         prepare(resumed(tmp_path, **{flag: value}))
 
     assert files(tmp_path) == before
@@ -179,7 +182,7 @@ def test_a_flag_that_contradicts_the_cluster_is_refused(
 def test_a_directory_with_something_else_in_it_is_refused(tmp_path: Path) -> None:
     (tmp_path / "letters").mkdir()
 
-    with pytest.raises(DataUnusable, match="not empty \\('letters' is there\\) and no cluster"):
+    with pytest.raises(DataUnusable, match="not empty \\(found 'letters'\\) and not a cluster"):
         prepare(plan(tmp_path))
 
     assert [path.name for path in tmp_path.iterdir()] == ["letters"]
@@ -189,7 +192,7 @@ def test_a_node_whose_directory_is_gone_is_not_made_anew(tmp_path: Path) -> None
     prepare(plan(tmp_path))
     (tmp_path / "n2").rename(tmp_path / "elsewhere")
 
-    with pytest.raises(DataUnusable, match="the data of node n2 is gone"):
+    with pytest.raises(DataUnusable, match="the data of node n2 is missing"):
         prepare(resumed(tmp_path))
 
     assert not (tmp_path / "n2").exists()
@@ -231,7 +234,7 @@ def test_nodes_share_a_secret_that_only_they_may_read(tmp_path: Path) -> None:
 
 def test_two_cannot_run_on_one_directory(tmp_path: Path) -> None:
     lock = DirectoryLock(tmp_path)
-    with pytest.raises(DataInUse, match="`shardkv up` runs there"):
+    with pytest.raises(DataInUse, match="`shardkv up` is already running there"):
         DirectoryLock(tmp_path)
     lock.release()
 

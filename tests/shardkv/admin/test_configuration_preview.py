@@ -75,9 +75,12 @@ def test_what_is_so_already_is_no_error(controller: Controller) -> None:
 def test_too_few_shards_for_the_groups_are_told_of() -> None:
     assert few_shards_warning(64, 12) == ""
     assert few_shards_warning(64, 50).startswith(
-        "64 shards for 50 groups are few: each owns 1 to 2, so the fullest has 1.56 times the mean."
+        "64 shards are too few to balance 50 groups well: each group owns 1 to 2, so the largest "
+        "has 1.56 times the mean."
     )
-    assert "each owns 4, and one group more makes that uneven." in few_shards_warning(64, 16)
+    assert "owns 4, and one more group would make the distribution uneven." in few_shards_warning(
+        64, 16
+    )
 
 
 def test_moves_are_told_by_former_and_next_owner(controller: Controller) -> None:
@@ -102,8 +105,8 @@ def test_a_new_group_has_as_many_copies_as_there_are_nodes_for(controller: Contr
         controller.ask(RegisterNode(NodeId(name), NodeAddresses(f"{name}:1", f"{name}:2")))
     view = controller.machine.view
 
-    with pytest.raises(TooFewCopies, match=r"one copy: with that disk .* say --few-copies"):
+    with pytest.raises(TooFewCopies, match=r"1 replica, losing that disk .* pass --few-copies"):
         joined(view, [GroupSpec(3, ("s9",))])
-    with pytest.raises(TooFewCopies, match="2 copies"):
+    with pytest.raises(TooFewCopies, match="2 replicas"):
         joined(view, [GroupSpec(3, ("s9", "s8"))])
     assert joined(view, [GroupSpec(3, ("s9",))], few_copies=True).groups[0].gid == G3

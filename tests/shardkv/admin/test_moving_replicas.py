@@ -52,15 +52,15 @@ FILLING = {"learners": members("4:n7"), "promote": (4,), "leaving": (2,)}
             BeginChange(1, "n2", ("n7",), (2,)),
             id="a lone voter has nobody to hand over to: the change itself does",
         ),
-        pytest.param(seen(dead="n7"), Wait("n7 does not answer"), id="nobody to take it in"),
+        pytest.param(seen(dead="n7"), Wait("n7 is not responding"), id="nobody to take it in"),
         pytest.param(
             seen() | {"n7": node("n7", state="stopping")},
-            Wait("n7 does not answer"),
+            Wait("n7 is not responding"),
             id="a node that stops takes nothing in",
         ),
         pytest.param(
             seen() | {"n7": node("n7", replica(1))},
-            Wait("n7 has yet to drop the replica of group 1 that it held before"),
+            Wait("n7 has not deleted its previous replica of group 1 yet"),
             id="a replica of an earlier membership goes first",
         ),
         pytest.param(
@@ -70,12 +70,12 @@ FILLING = {"learners": members("4:n7"), "promote": (4,), "leaving": (2,)}
         ),
         pytest.param(
             seen(**FILLING) | {"n7": node("n7", replica(4, applied=5))},
-            Wait("n7 catches up in group 1: 5 of 9"),
+            Wait("n7 is catching up in group 1: 5 of 9 entries"),
             id="a filled learner catches up by itself",
         ),
         pytest.param(
             seen(**FILLING, dead="n7"),
-            Wait("n7 does not answer; it was to catch up in group 1"),
+            Wait("n7 is not responding and has not caught up in group 1"),
             id="a silent one may hold it",
         ),
         pytest.param(
@@ -85,26 +85,27 @@ FILLING = {"learners": members("4:n7"), "promote": (4,), "leaving": (2,)}
         ),
         pytest.param(
             seen("1:n1 3:n3 4:n7", membership_at=10),
-            Wait("group 1 is committing a change of members"),
+            Wait("group 1 is committing a membership change"),
             id="what is not committed may be undone",
         ),
         pytest.param(seen("1:n1 3:n3 4:n7"), Complete(), id="it was done before"),
         pytest.param(
             seen(learners=members("4:n4"), promote=(4,)),
             Refuse(
-                "another change of group 1 is under way (n4 arrives): try again when it is done",
+                "another membership change of group 1 is in progress (adding n4); retry when it "
+                "has finished",
                 busy=True,
             ),
             id="somebody else's change comes first",
         ),
         pytest.param(
             seen("1:n1 3:n3 4:n4"),
-            Refuse("n2 holds no replica of group 1 that could be replaced"),
+            Refuse("n2 has no replica of group 1 to replace"),
             id="somebody else has replaced it",
         ),
         pytest.param(
             seen("1:n1 2:n2 3:n7"),
-            Refuse("n7 holds a replica of group 1 already: name another node"),
+            Refuse("n7 already holds a replica of group 1; choose another node"),
             id="one node cannot stand for two",
         ),
         pytest.param(
@@ -124,7 +125,9 @@ def test_who_is_asked_for_may_come_in_with_others_already() -> None:
     looks = seen("1:n1", learners=members("2:n2 3:n3"), promote=(2, 3))
     looks["n2"] = node("n2", replica(2, applied=5))
 
-    assert next_step(MemberChange(1, ("n2",)), looks) == Wait("n2 catches up in group 1: 5 of 9")
+    assert next_step(MemberChange(1, ("n2",)), looks) == Wait(
+        "n2 is catching up in group 1: 5 of 9 entries"
+    )
     other = next_step(MemberChange(1, ("n4",)), looks)
     assert isinstance(other, Refuse)
     assert other.busy
@@ -136,36 +139,40 @@ def test_who_is_asked_for_may_come_in_with_others_already() -> None:
         pytest.param(
             MemberChange(1, (), ("n2",)),
             seen(dead="n3"),
-            "would leave 1 of 2 alive, and 2 decide in group 1: n3 must come back first",
+            "group 1: the change would leave 1 of 2 voters alive, below the quorum of 2; bring n3 "
+            "back first",
             id="not below a majority",
         ),
         pytest.param(
             MemberChange(1, (), ("n2",)),
             seen("1:n1 2:n2 3:n3 4:n4", dead="n3 n4"),
-            "would leave 1 of 3 alive, and 2 decide in group 1: n3, n4 must come back first",
+            "group 1: the change would leave 1 of 3 voters alive, below the quorum of 2; bring "
+            "n3, n4 back first",
             id="one of three is no majority",
         ),
         pytest.param(
             MemberChange(1, (), ("n1", "n2", "n3")),
             seen(),
-            "n1, n2, n3 holds the last replica of group 1",
+            "cannot remove the last replica of group 1, which is on n1, n2, n3",
             id="not the last",
         ),
-        pytest.param(MemberChange(1, ("n9",)), seen(), "there is no node n9", id="nobody knows it"),
-        pytest.param(MemberChange(1, (), ("n9",)), seen(), "there is no node n9",
+        pytest.param(MemberChange(1, ("n9",)), seen(), "unknown node n9", id="nobody knows it"),
+        pytest.param(MemberChange(1, (), ("n9",)), seen(), "unknown node n9",
             id="nor that one"),
-        pytest.param(MemberChange(8, ("n7",)), seen(), "there is no group 8", id="no such group"),
+        pytest.param(MemberChange(8, ("n7",)), seen(), "group 8 does not exist",
+            id="no such group"),
         pytest.param(
             MemberChange(1, tuple(f"n{i}" for i in range(11, 18))),
             {**seen(), **{f"n{i}": node(f"n{i}") for i in range(11, 18)}},
-            "group 1 would have 10 replicas, 9 are allowed",
+            "group 1 would have 10 replicas, but the limit is 9",
             id="not more than nine",
         ),
         pytest.param(
             MemberChange(1, (), ("n2",)),
             seen(),
-            "group 1 as asked for: it has 2 copies: while one is away, nobody is served. `shardkv "
-            "ctl replace` moves a replica elsewhere; --few-copies takes it away all the same",
+            "group 1 would be under-replicated: with only 2 replicas, the group is unavailable "
+            "whenever one is down. Use `shardkv ctl replace` to move the replica instead, or pass "
+            "--few-copies to remove it anyway",
             id="no copy fewer than there are nodes for",
         ),
     ],
@@ -197,7 +204,7 @@ def test_a_replica_that_stopped_or_lost_what_it_promised_is_not_alive() -> None:
 
     for looks in (stopped, lost):
         step = next_step(MemberChange(1, (), ("n2",)), looks)
-        assert isinstance(step, Refuse) and "would leave 1 of 2 alive" in step.reason
+        assert isinstance(step, Refuse) and "would leave 1 of 2 voters alive" in step.reason
 
 
 def test_removing_a_learner_gives_its_change_up() -> None:
@@ -219,13 +226,19 @@ def test_a_learner_that_nobody_promotes_comes_in_anew() -> None:
         pytest.param("n1", seen(), Complete(), id="it leads"),
         pytest.param("n3", seen(), MoveLeader(1, "n1", "n3", 3), id="it will"),
         pytest.param(
-            "n7", seen(), Refuse("node n7 holds no voter of group 1: n1, n2, n3 do"), id="no voter"
+            "n7",
+            seen(),
+            Refuse("node n7 is not a voter of group 1; the voters are n1, n2, n3"),
+            id="no voter",
         ),
         pytest.param(
-            "n3", seen(dead="n3"), Refuse("node n3 does not run its replica of group 1"), id="dead"
+            "n3",
+            seen(dead="n3"),
+            Refuse("node n3 is not running its replica of group 1"),
+            id="dead",
         ),
         pytest.param(
-            "n3", seen(**FILLING), Wait("group 1 is changing its members"), id="one at a time"
+            "n3", seen(**FILLING), Wait("group 1 is changing its membership"), id="one at a time"
         ),
         pytest.param("n3", seen(leader=""), Wait("group 1 has no leader"), id="nobody to ask"),
     ],
@@ -238,9 +251,9 @@ def test_the_next_step_of_a_transfer(to: str, looks: Seen, step: ReplicaMoveStep
     ("to", "looks", "line"),
     [
         ("n1", seen(), "nothing to do"),
-        ("n3", seen(), "hand the leadership from n1 to n3"),
-        ("n3", seen(**FILLING), "wait: group 1 is changing its members"),
-        ("n7", seen(), "refused: node n7 holds no voter of group 1: n1, n2, n3 do"),
+        ("n3", seen(), "transfer leadership from n1 to n3"),
+        ("n3", seen(**FILLING), "wait: group 1 is changing its membership"),
+        ("n7", seen(), "refused: node n7 is not a voter of group 1; the voters are n1, n2, n3"),
     ],
 )
 def test_a_transfer_is_told_before_it_is_done(to: str, looks: Seen, line: str) -> None:
@@ -254,20 +267,20 @@ CHANGING = {"promote": (4,), "learners": members("4:n7")}
     ("looks", "step"),
     [
         pytest.param(seen(), Complete(), id="all of it runs"),
-        pytest.param(seen(dead="n7"), Wait("n7 does not answer"), id="a node that holds nothing"),
+        pytest.param(seen(dead="n7"), Wait("n7 is not responding"), id="a node that holds nothing"),
         pytest.param(seen(leader=""), Wait("group 1 has no leader"), id="nobody leads"),
         pytest.param(
-            seen(**CHANGING), Wait("group 1 is changing its members"), id="on its way"
+            seen(**CHANGING), Wait("group 1 is changing its membership"), id="on its way"
         ),
         pytest.param(
             seen() | {"n3": node("n3", replica(3, stopped="broken"))},
-            Wait("the replica of group 1 on n3 does not run"),
+            Wait("the replica of group 1 on n3 is not running"),
             id="a stopped replica",
         ),
         pytest.param(
             seen(commit=2000, applied=2000)
             | {"n2": node("n2", replica(2, applied=1999)), "n3": node("n3", replica(3, applied=9))},
-            Wait("n3 catches up in group 1: 9 of 2000"),
+            Wait("n3 is catching up in group 1: 9 of 2000 entries"),
             id="far behind",
         ),
     ],
@@ -346,10 +359,10 @@ def test_a_node_that_is_just_given_a_replica_is_not_emptied_onto_itself() -> Non
 
 def test_the_outline_says_all_of_it_and_changes_nothing() -> None:
     assert outline(REPLACE, seen(leader="n2")) == [
-        "group 1: hand the leadership from n2 to n1",
-        "group 1: create a learner on n7, and let it catch up",
-        "group 1: change the voters from n1, n2, n3 to n1, n3, n7, in one joint change",
-        "group 1: n2 drops its replica, once it runs",
+        "group 1: transfer leadership from n2 to n1",
+        "group 1: create a learner on n7 and wait for it to catch up",
+        "group 1: change the voters from n1, n2, n3 to n1, n3, n7 by joint consensus",
+        "group 1: delete the replica on n2 when that node is running",
     ]
     assert outline(REPLACE, seen("1:n1 3:n3 4:n7")) == ["group 1: nothing to do"]
 
@@ -359,8 +372,8 @@ def test_a_node_that_takes_its_own_place_is_outlined_as_such() -> None:
     wiped = {**seen(), "n2": node("n2")}
 
     assert outline(own_place, wiped) == [
-        "group 1: create a learner on n2, and let it catch up",
-        "group 1: it votes in the place of the one that n2 has lost",
+        "group 1: create a learner on n2 and wait for it to catch up",
+        "group 1: promote the learner to replace the voter that n2 lost",
     ]
     assert outline(own_place, seen()) == ["group 1: nothing to do"]
 
@@ -474,7 +487,7 @@ RENEW = MemberChange(1, ("n2",), ("n2",))
         pytest.param(
             seen(learners=members("4:n2"), promote=(4,), leaving=(2,))
             | {"n2": node("n2", replica(4))},
-            Wait("n2 catches up in group 1: 9 of 9"),
+            Wait("n2 is catching up in group 1: 9 of 9 entries"),
             id="the new one fills",
         ),
         pytest.param(

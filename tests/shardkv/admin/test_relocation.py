@@ -52,11 +52,13 @@ def test_a_group_whose_nodes_are_late_is_not_left_out() -> None:
 
 def test_of_a_group_that_nobody_tells_of_nothing_can_be_said() -> None:
     silent: Seen = dict.fromkeys(("n1", "n2", "n3", "n4"))
-    with pytest.raises(Unavailable, match=r"the controller \(group 0\), group 1, group 2: nothing"):
+    with pytest.raises(
+        Unavailable, match=r"the controller \(group 0\), group 1, group 2, so nothing"
+    ):
         replaced(silent)
 
     some: Seen = {**silent, "n1": holds("n1", 0, 1)}
-    with pytest.raises(Unavailable, match="no node tells of group 2: nothing was moved"):
+    with pytest.raises(Unavailable, match="no node reported on group 2, so nothing was moved"):
         replaced(some)
     assert [change.gid for change in replaced(some, gid=1)] == [1]
 

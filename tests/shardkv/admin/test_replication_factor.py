@@ -57,13 +57,13 @@ def test_each_group_that_lacks_copies_is_named_with_the_true_numbers() -> None:
     assert under_replication_warnings(
         view(ReplicationFactors(3), {1: "n1", 2: "n1"}, "n1"), [CONTROLLER]
     ) == (
-        "the controller's group has 1 of 3 copies: add 2 nodes",
-        "group 1 has 1 of 3 copies: add 2 nodes",
-        "group 2 has 1 of 3 copies: add 2 nodes",
+        "the controller's group has 1 of 3 replicas: add 2 nodes",
+        "group 1 has 1 of 3 replicas: add 2 nodes",
+        "group 2 has 1 of 3 replicas: add 2 nodes",
     )
     assert under_replication_warnings(
         view(ReplicationFactors(3), {1: "n1 n2 n3", 2: "n1 n2"}, "n1 n2 n3"), []
-    ) == ("group 2 has 2 of 3 copies: `shardkv ctl plan` says what is done about it",)
+    ) == ("group 2 has 2 of 3 replicas: `shardkv ctl plan` shows the planned repair",)
 
 
 def test_who_has_what_was_wished_for_is_not_warned() -> None:
@@ -81,7 +81,8 @@ def test_who_has_what_was_wished_for_is_not_warned() -> None:
         under_replication_warnings(view(ReplicationFactors(), {1: "n1"}, "n1"), [CONTROLLER]) == ()
     ), "there is one node"
     assert under_replication_warnings(view(ReplicationFactors(), {1: "n1"}, "n1 n2 n3"), []) == (
-        "group 1 has 1 of 3 copies, since nobody has said how many: `shardkv ctl copies 3`",
+        "group 1 has 1 of 3 replicas because no replication factor is set: `shardkv ctl copies 3` "
+        "sets it",
     )
     assert under_replication_warnings(None, [CONTROLLER]) == ()
 
@@ -181,8 +182,8 @@ def test_a_node_that_holds_nothing_is_named_with_what_gives_it_work() -> None:
 
     assert spare_node_advice(whole, nodes) == ""
     assert spare_node_advice(whole, [*nodes, node("n4")]) == (
-        "n4 holds nothing, and will take the place of a node that dies; "
-        "`shardkv ctl join 2=n2,n3,n4` gives work at once"
+        "n4 has no replicas and will replace a node that fails; to assign shards now, run "
+        "`shardkv ctl join 2=n2,n3,n4`"
     )
     lacking = view(ReplicationFactors(5), {1: "n1 n2 n3"}, "n1 n2 n3 n4")
     assert spare_node_advice(lacking, [*nodes, node("n4")]) == "", "it is waited for by the group"

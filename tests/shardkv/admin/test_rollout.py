@@ -88,7 +88,7 @@ def test_pods_that_the_rollout_starts_first_are_not_waited_for(
 def test_a_pod_below_a_running_one_is_waited_for(down: tuple[int, ...]) -> None:
     step = check_health(StatefulSet("kv", 6), cluster(GROWN, down=down))
 
-    assert step == Wait(f"kv-{down[0]} does not answer")
+    assert step == Wait(f"kv-{down[0]} is not responding")
 
 
 def test_a_restore_that_is_still_replicating_is_waited_for() -> None:

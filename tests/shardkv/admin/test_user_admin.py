@@ -81,7 +81,7 @@ def test_no_table_reaches_the_controller_beside_an_older_node_or_without_an_oper
                 partial(users.with_permissions, name=ANYBODY, rights=users.NO_PERMISSIONS)
             )
         cluster.says["n3"] = OLDER
-        with pytest.raises(InvalidArgument, match="n3 runs an older version: upgrade it first"):
+        with pytest.raises(InvalidArgument, match="n3 runs an older version; upgrade it first"):
             await ops.change(partial(users.with_new_user, name="web"))
         await ops.change(
             partial(users.with_permissions, name=ANYBODY, rights=users.ALL_PERMISSIONS)
@@ -127,11 +127,11 @@ BY_CERTIFICATE = UserTable(b"", (User(ANYBODY), User("ops", True, certificates=(
         ((SAME, SAME, SAME), TABLE, ""),
         ((CERTIFIED, CERTIFIED), BY_CERTIFICATE, ""),
         ((SAME, OLDER, OLDER), OPEN, "n2, n3 run an older version"),
-        ((SAME, Unreachable("down")), TABLE, "no answer from n2"),
+        ((SAME, Unreachable("down")), TABLE, "n2 did not respond"),
         ((NONE,), TABLE, "openssl rand"),
-        ((OTHER, SAME, SAME), TABLE, "n1 could not prove to be of this cluster"),
-        ((SAME, CERTIFIED), TABLE, "n2 could not prove"),
-        ((SAME, SAME), BY_CERTIFICATE, "the nodes ask for none"),
+        ((OTHER, SAME, SAME), TABLE, "n1 could not authenticate to the other nodes"),
+        ((SAME, CERTIFIED), TABLE, "n2 could not authenticate"),
+        ((SAME, SAME), BY_CERTIFICATE, "do not request client certificates"),
     ],
 )
 def test_the_nodes_must_know_each_other_and_an_operator(
@@ -159,10 +159,10 @@ def test_a_token_is_exchanged_in_two_steps_and_the_password_stays() -> None:
 @pytest.mark.parametrize(
     ("edit", "words"),
     [
-        (partial(users.with_new_user, name=OPS.name), "there is a user ops already"),
+        (partial(users.with_new_user, name=OPS.name), "user ops already exists"),
         (partial(users.with_new_user, name="Ops"), "a user name must be"),
         (partial(users.with_user_removed, name=ANYBODY), "`shardkv access on`"),
-        (partial(users.with_user_removed, name="nobody"), "there is no user 'nobody'"),
+        (partial(users.with_user_removed, name="nobody"), "user 'nobody' does not exist"),
         (partial(users.with_password, name=WRITER.name, password="short"), "12 to 1024"),
         (
             partial(users.with_new_user, name="a", rights=UserPermissions(reads=(b"x" * 257,))),
@@ -174,7 +174,7 @@ def test_a_token_is_exchanged_in_two_steps_and_the_password_stays() -> None:
                 name="a",
                 rights=UserPermissions(writes=tuple(map(bytes, range(1, 18)))),
             ),
-            "at most 16 prefixes",
+            "limited to 16 read prefixes",
         ),
     ],
 )

@@ -95,7 +95,7 @@ def test_a_disk_that_is_mounted_there_is_refused_before_anything_is_read(
     disk.mkdir()
     monkeypatch.setattr(Path, "is_mount", lambda path: path == disk)
 
-    with pytest.raises(files.BackupFailed, match="name a directory in it"):
+    with pytest.raises(files.BackupFailed, match="specify a directory inside it"):
         BackupWriter(disk)
 
     assert list(tmp_path.iterdir()) == [disk]

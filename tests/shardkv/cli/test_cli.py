@@ -262,7 +262,7 @@ def test_the_version(capsys: pytest.CaptureFixture[str], arguments: list[str]) -
                             ["init", "--node", "n4", "--join", DEAD, "--data"]]
         ),
         *(
-            pytest.param(["ctl", "join", f"{gid}=n1"], f"id from 1 to {2**31 - 1}", id=f"gid {gid}")
+            pytest.param(["ctl", "join", f"{gid}=n1"], f"ID from 1 to {2**31 - 1}", id=f"gid {gid}")
             for gid in [0, 2**31]
         ),
         *(
@@ -285,7 +285,7 @@ def test_the_version(capsys: pytest.CaptureFixture[str], arguments: list[str]) -
             ]
         ),
         pytest.param(["ctl", "join", "n4,n5"], "must be GID=NODE,NODE,...", id="no gid"),
-        pytest.param(["ctl", "join", "3=n4,,n5"], "names no node between", id="no node"),
+        pytest.param(["ctl", "join", "3=n4,,n5"], "an empty node name", id="no node"),
         pytest.param(["ctl", "join", "-3=n4"], "No such option", id="a negative gid"),
         pytest.param(["ctl", "leave", "x"], "must be a whole number", id="leave of no number"),
         pytest.param(["ctl", "move", "1", str(2**31)], "must be from 0 to", id="gid too large"),
@@ -324,7 +324,8 @@ def test_the_version(capsys: pytest.CaptureFixture[str], arguments: list[str]) -
         pytest.param(["export", "p"], "Missing argument", id="export of no place"),
         pytest.param(["get", "k"], "no cluster: give --endpoints or SHARDKV_ENDPOINTS", id="none"),
         pytest.param(["up", "--nodes", "2", "--replicas", "3", "--data", "d"],
-                     "--replicas 3 needs as many nodes, there are 2", id="too few nodes"),
+                     "--replicas 3 requires at least 3 nodes, but the cluster has 2",
+                     id="too few nodes"),
         pytest.param(["init", "--data", "d", "--node", "N 1", "--join", DEAD],
                      "--client is needed", id="a name without a number"),
         pytest.param(["init", "--data", "d", "--node", "n\x1b", "--client", "h:1", "--join", DEAD],
@@ -489,7 +490,7 @@ def test_the_list_that_nodes_are_started_with_leads_commands_to_them_too(
     )
     Path("data").mkdir()
     made.write(Path("data"))
-    assert "none of 3 nodes answers" in said(capsys, "get", "k", "--timeout", "1")[2]
+    assert "none of the 3 nodes is responding" in said(capsys, "get", "k", "--timeout", "1")[2]
 
 
 def test_nodes_whose_directories_are_here_are_found(capsys: pytest.CaptureFixture[str]) -> None:
@@ -645,7 +646,9 @@ def test_who_made_the_cluster_is_told_how_to_start_it(
 
     near = "./data" if here == "." else "."
     said = capsys.readouterr().err
-    assert said.endswith(f"none of 3 nodes answers: start them (shardkv up --data {near})\n"), said
+    assert said.endswith(
+        f"none of the 3 nodes is responding: start them (shardkv up --data {near})\n"
+    ), said
 
 
 def test_help_goes_as_deep_as_the_commands(capsys: pytest.CaptureFixture[str]) -> None:

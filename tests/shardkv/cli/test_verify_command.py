@@ -26,8 +26,8 @@ ALONE = NodeStatus(
 @pytest.mark.parametrize(
     ("gid", "says"),
     [
-        (1, "group 1: not compared: it has no leader: 1 of 3 nodes answers, 2 are needed: "
-            "start n2 or n3"),
+        (1, "group 1: not compared: it has no leader: 1 of 3 nodes is responding, "
+            "but a quorum needs 2: start n2 or n3"),
         (7, "group 7: not compared: no node that answers has a replica of it"),
     ],
 )  # fmt: skip

@@ -172,7 +172,9 @@ def test_who_runs_on_a_directory_is_known_without_disturbing_him(made: Path) -> 
 
 def test_settings_of_another_node_are_refused(made: Path) -> None:
     settings = load(flags={"node": "n2"}).config
-    with pytest.raises(DataUnusable, match=r"belongs to node n1 of cluster 0001.*settings say n2"):
+    with pytest.raises(
+        DataUnusable, match=r"belongs to node n1 of cluster 0001.*settings name node n2"
+    ):
         check_identity(made, settings, node_directory.identity(made))
 
 

@@ -113,7 +113,10 @@ def test_every_node_notes_a_death_at_its_time_and_asks_nobody_for_it() -> None:
         world.set("n3", silent_seconds=0.0)
         await asyncio.sleep(2)
 
-        assert world.told("n1") == [("38", "n3 does not answer"), ("62", "n3 answers again")]
+        assert world.told("n1") == [
+            ("38", "n3 is not responding"),
+            ("62", "n3 is responding again"),
+        ]
         assert world.told("n2") == world.told("n1")
 
     play(story)
@@ -132,9 +135,9 @@ def test_disks_that_fill_up_are_noted_and_who_leads_next_repeats_nothing() -> No
         await asyncio.sleep(2)
 
         assert [text for _, text in world.told("n1")] == [
-            "the disk of n2 is full: it takes no clients' writes",
-            "the disk of n1 is slow: it is handed no leadership",
-            "the disk of n2 has room again",
+            "the disk of n2 is full, so the node rejects client writes",
+            "the disk of n1 is slow, so no leadership is transferred to the node",
+            "the disk of n2 has free space again",
         ]
         assert sorted(world.told("n2")) == sorted(world.told("n1"))
 

@@ -55,12 +55,14 @@ FIVE = members("n1", "n2", "n3", "n4", "n5")
     [
         pytest.param(
             {"n1": None, "n2": both("n2"), "n3": None},
-            "1 of 3 nodes answers, 2 are needed: start n1 or n3 (shardkv node --data ./data/n1)",
+            "1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3 (shardkv node "
+            "--data ./data/n1)",
             id="one of three is up",
         ),
         pytest.param(
             {"n1": both("n1"), "n2": both("n2"), "n3": both("n3")},
-            "3 of 3 nodes answer, and none leads: they elect a leader just now, or do not reach "
+            "3 of 3 nodes are responding, but there is no leader: either an election is in "
+            "progress, or the nodes cannot reach "
             "each other at their peer addresses",
             id="all are up and cut off from each other",
         ),
@@ -72,34 +74,35 @@ FIVE = members("n1", "n2", "n3", "n4", "n5")
                 "n4": None,
                 "n5": None,
             },
-            "group 1: 1 of 5 replicas runs, 3 are needed: start n4 and n5",
+            "group 1: 1 of 5 replicas is running, but a quorum needs 3: start n4 and n5",
             id="the controller has its majority, a group has none",
         ),
         pytest.param(
             {"n1": both("n1"), "n2": both("n2", stopped="cannot apply"), "n3": None},
-            "1 of 3 replicas runs, 2 are needed: start n3 (shardkv node --data ./data/n3)",
+            "1 of 3 replicas is running, but a quorum needs 2: start n3 (shardkv node --data "
+            "./data/n3)",
             id="a replica that stopped counts as missing",
         ),
         pytest.param(
             {"n1": both("n1"), "n2": both("n2", stopped="broken"), "n3": both("n3", stopped="x")},
-            "1 of 3 replicas runs, 2 are needed: the replica on n2 and n3 does not run "
-            "(`shardkv status` says why)",
+            "1 of 3 replicas is running, but a quorum needs 2: the replica on n2 and n3 is not "
+            "running (see `shardkv status` for the reason)",
             id="all nodes answer, and no node needs to be started",
         ),
         pytest.param(
             {"n1": None, "n2": both("n2", leader="n1"), "n3": both("n3", leader="n1")},
-            "n1 leads it, as others hear, and does not answer here",
+            "other replicas report n1 as the leader, but it is not responding to this client",
             id="the leader lives, and is full or cut off from whoever asks",
         ),
         pytest.param(
             {"n2": both("n2")},
-            "2 of its nodes n1, n2 and n3 must run and reach each other; where n1 and n3 are is "
-            "not known here",
+            "a quorum needs 2 of n1, n2 and n3 to be running and connected; this client has no "
+            "address for n1 or n3",
             id="nobody knows where the others are, so they are not said to be silent",
         ),
         pytest.param(
             {"n1": None, "n2": both("n2"), "n3": node("n3", state="starting")},
-            "1 of 3 replicas runs, 2 are needed: n3 is starting",
+            "1 of 3 replicas is running, but a quorum needs 2: n3 is starting",
             id="one is on its way: nothing to do but wait",
         ),
         pytest.param(
@@ -110,7 +113,7 @@ FIVE = members("n1", "n2", "n3", "n4", "n5")
                 "n4": None,
                 "n5": None,
             },
-            "1 of 3 nodes answers, 2 are needed: start n4 or n5",
+            "1 of 3 nodes is responding, but a quorum needs 2: start n4 or n5",
             id="a change of voters needs both majorities",
         ),
         pytest.param(
@@ -131,7 +134,7 @@ def test_a_group_whose_nodes_are_all_gone_is_known_by_the_configuration() -> Non
     seen: Seen = {"n1": node("n1", replica(0, "n1", role="leader")), "n4": None, "n5": None}
 
     assert said(seen, {0: (), 2: ("n4", "n5")}) == (
-        "group 2: none of 2 nodes answers, 2 are needed: start n4 and n5"
+        "group 2: none of the 2 nodes is responding, but a quorum needs 2: start n4 and n5"
     )
 
 
@@ -144,14 +147,15 @@ def test_groups_with_the_same_trouble_share_a_sentence() -> None:
     }
 
     assert said(seen, {0: (), 1: (), 2: ("n4",)}) == (
-        "the controller's group and group 1: 1 of 3 nodes answers, 2 are needed: start n1 or n3 "
+        "the controller's group and group 1: 1 of 3 nodes is responding, but a quorum needs 2: "
+        "start n1 or n3 "
         "(shardkv node --data ./data/n1)"
     )
 
 
 def test_if_nobody_answers_all_are_to_be_started() -> None:
     assert describe_no_response(3, "shardkv up --data ./data") == (
-        "none of 3 nodes answers: start them (shardkv up --data ./data)"
+        "none of the 3 nodes is responding: start them (shardkv up --data ./data)"
     )
 
 
@@ -168,7 +172,7 @@ def test_a_leader_that_is_full_is_not_said_to_be_missing() -> None:
         "(RESOURCE_EXHAUSTED: 1024 clients are connected)"
     )
     assert alone.startswith("nobody leads the controller's group: nothing is mended until")
-    assert alone.endswith("1 of 3 nodes answers, 2 are needed: start n1 or n3")
+    assert alone.endswith("1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3")
 
 
 def test_who_was_started_alone_tells_who_is_missing_by_their_hosts() -> None:
@@ -180,4 +184,4 @@ def test_who_was_started_alone_tells_who_is_missing_by_their_hosts() -> None:
     found = build_survey({"kv-1:7400": gone, "kv-2:7400": n2, "kv-3:7400": gone}, {}, None, ())
 
     assert found.seen == {"n1": None, "n2": n2, "n3": None}
-    assert found.why() == "1 of 3 nodes answers, 2 are needed: start n1 or n3"
+    assert found.why() == "1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3"

@@ -69,11 +69,11 @@ def test_shards_that_nobody_serves_are_found(seen: Seen, missing: dict[int, list
         (Reply(Status.ANSWERED, results=(ABSENT,)), []),
         (
             Reply(Status.ANSWERED, results=(Answer(Code.WRONG_GROUP, (4, 2)),)),
-            [f"group {gid}, led by n{gid}, does not answer a read (WRONG_GROUP)" for gid in (1, 2)],
+            [f"group {gid}, led by n{gid}, failed a test read (WRONG_GROUP)" for gid in (1, 2)],
         ),
         (
             Reply(Status.ANSWERED, results=(FailureReason.NOT_LEADER,)),
-            [f"group {gid}, led by n{gid}, does not answer a read (NOT_LEADER)" for gid in (1, 2)],
+            [f"group {gid}, led by n{gid}, failed a test read (NOT_LEADER)" for gid in (1, 2)],
         ),
     ],
 )

@@ -122,8 +122,7 @@ def test_it_says_what_it_is_about_to_do() -> None:
     found = plan(growing(*FULL, *NEW, group(1), seconds=12.0), POLICY)
 
     assert found.why == (
-        "in 8 s it will found group 2 on n4, n5, n6, so that new nodes get their share of the "
-        "shards",
+        "in 8 s it will create group 2 on n4, n5, n6 to rebalance shards onto the new nodes",
     )
 
 
@@ -237,12 +236,17 @@ def test_spares_get_groups_once_another_node_has_been_full_for_a_while() -> None
     ]  # fmt: skip
     assert plan(spared(view, seconds=None), POLICY) == (None, ())
     waiting = plan(spared(view, seconds=100.0), POLICY)
-    assert waiting.step is None and waiting.why[0].startswith("in 20 s it will found group 2 on n4")
+    assert waiting.step is None and waiting.why[0].startswith(
+        "in 20 s it will create group 2 on n4"
+    )
     assert plan(spared(replace(view, growth=None)), POLICY).step is None, "nobody wants it"
     few = growing(*FULL, NEW[0], group(1), shards=15)
     assert plan(spared(few), POLICY) == (
         None,
-        ("n4 stays spare: no groups on so few new nodes and on others would relieve the fullest",),
+        (
+            "n4 remains a spare: with so few new nodes, additional groups would not relieve the "
+            "fullest node",
+        ),
     )
     assert crowded(spared(view), POLICY, before=False)
     assert not crowded(spared(view, disk=0.5), POLICY, before=False)
@@ -348,7 +352,7 @@ def test_a_replica_moves_only_while_all_is_well() -> None:
             close_seconds=100.0,
         )
 
-    step = MoveReplica(1, "n1", "n2", 2, "n4", "n1 is in a, too")
+    step = MoveReplica(1, "n1", "n2", 2, "n4", "n1 is also in a")
     assert plan(view(), POLICY).step == step
     assert plan(view(heard=("n2",)), POLICY).step is None, "its leader does not hear n3"
     assert plan(view(lags=(("n2", 0), ("n3", 101))), POLICY).step is None, "n3 lags"
@@ -359,8 +363,9 @@ def test_a_replica_moves_only_while_all_is_well() -> None:
     unasked = plan(replace(view(), growth=None), POLICY)
     assert unasked.step is None
     assert unasked.why == (
-        "group 1 stops if a is lost: n1 and n2 are there, and could be apart",
-        "group 1's replica on n2 is too close to another: n1 is in a, too; "
+        "group 1 stops if a is lost: n1 and n2 share that failure domain, but the replicas could "
+        "be spread out",
+        "group 1's replica on n2 shares a failure domain with another: n1 is also in a; run "
         "`shardkv ctl replace 1:n2 n4`",
     )
     assert plan(view(), HealPolicy(heal=False)).step is None
@@ -382,7 +387,7 @@ def test_it_says_what_two_copies_share_and_need_not() -> None:
         assert isinstance(step, MoveReplica)
         return step.reason
 
-    assert reason("eu/a/m1", "eu/a/m1", "eu/b/m1", "eu/c/m1") == "n1 is in eu/a, too"
+    assert reason("eu/a/m1", "eu/a/m1", "eu/b/m1", "eu/c/m1") == "n1 is also in eu/a"
     assert reason("eu/m1", "eu/m1", "eu/m2", "eu/m3") == "n1 is on the same machine"
 
 
@@ -505,7 +510,10 @@ def test_a_node_that_is_alone_in_its_zone_gets_no_more_once_its_disk_fills() -> 
     played = Played("a1 b1 c1 a2 a3 b2")
     played.groups[2], played.filled = list(near), 0.6
 
-    assert played.rest() == ("group 2 stops if a is lost: a2 and a3 are there, and could be apart",)
+    assert played.rest() == (
+        "group 2 stops if a is lost: a2 and a3 share that failure domain, but the replicas could "
+        "be spread out",
+    )
     assert played.groups[2] == near
 
 
@@ -516,7 +524,7 @@ def test_new_nodes_that_fail_together_get_no_group_of_their_own(new: str) -> Non
     (why,) = played.rest()
 
     assert sorted(played.groups) == [0, 1]
-    assert why.endswith(f"stay spare: a group on them would not survive the loss of {new[0]}")
+    assert why.endswith(f"remain spares: a group on them would not survive the loss of {new[0]}")
 
 
 def test_as_many_groups_are_founded_as_there_are_shards_for() -> None:
@@ -526,7 +534,7 @@ def test_as_many_groups_are_founded_as_there_are_shards_for() -> None:
     (why,) = played.rest()
 
     assert len(played.groups) == 1 + 12 and played.zones == {"abc"}
-    assert why.endswith("stay spare: 64 shards are too few for more groups")
+    assert why.endswith("remain spares: 64 shards are too few for more groups")
 
 
 def test_copies_that_come_at_once_are_apart_from_each_other() -> None:
@@ -557,4 +565,4 @@ def test_a_founding_that_cannot_be_finished_unasked_is_named() -> None:
 
     why = played.rest()
 
-    assert why[-1] == "group 2 was founded, and has no shards yet: `shardkv ctl join 2=a2,b2,c1`"
+    assert why[-1] == "group 2 was created but has no shards yet; run `shardkv ctl join 2=a2,b2,c1`"

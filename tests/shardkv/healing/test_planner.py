@@ -38,13 +38,14 @@ from tests.support.planner_views import (
 
 
 def four(silent: float, *groups: GroupView) -> ClusterView:
-    """n3 is silent for so long; the others live, n4 holds nothing."""
+    """n3 has not responded for so long; the others live, n4 holds nothing."""
     return cluster(node("n1"), node("n2"), node("n3", silent), node("n4"), *groups)
 
 
+OVERLOADED = "the event loop of n1 is 90% busy, and that of {} only 10%"
 LEADERLESS_7 = (
-    "group 7 has no leader: did it lose a majority of its voters? Then nothing is made anew: "
-    "`shardkv ctl recover plan` says what is left"
+    "group 7 has no leader: if it has lost its quorum, self-healing cannot repair it. "
+    "Run `shardkv ctl recover plan` to see which replicas survive"
 )
 
 
@@ -218,7 +219,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
         pytest.param(
             four(GONE, LEARNS._replace(orphan_seconds=5.0, ours=())),
-            AbortChange(1, "n1", (4,), "n4 was never given that replica", "n4"),
+            AbortChange(1, "n1", (4,), "the replica was never created on n4", "n4"),
             id="a learner that was never filled is struck, whoever added it",
         ),
         pytest.param(
@@ -228,7 +229,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
         ),
         pytest.param(
             holding(four(GONE, LEARNS._replace(silent=(("n4", 30.0),))), "n4", (1, 4)),
-            AbortChange(1, "n1", (4,), "n1 does not hear n4: is its peer address right?", "n4"),
+            AbortChange(1, "n1", (4,), "n1 gets no response from n4; check its peer address", "n4"),
             id="one that answers us and not its leader never catches up",
         ),
         pytest.param(
@@ -282,17 +283,17 @@ def at_work(*shares: float, **more: Any) -> list[GroupView]:
     [
         pytest.param(
             cluster(*FULL, *at_work(0.5, 0.3)),
-            LeaderTransfer(1, "n1", "n2", 2, "n1 is busy for 90% of its time, n2 for 10%"),
+            LeaderTransfer(1, "n1", "n2", 2, OVERLOADED.format("n2")),
             id="the busiest group goes",
         ),
         pytest.param(
             cluster(FULL[0], busy("n2", 0.2), CALM[2], *at_work(0.5, 0.3)),
-            LeaderTransfer(1, "n1", "n3", 3, "n1 is busy for 90% of its time, n3 for 10%"),
+            LeaderTransfer(1, "n1", "n3", 3, OVERLOADED.format("n3")),
             id="to the idlest of its nodes",
         ),
         pytest.param(
             cluster(*FULL, *at_work(0.88, 0.2)),
-            LeaderTransfer(2, "n1", "n2", 2, "n1 is busy for 90% of its time, n2 for 10%"),
+            LeaderTransfer(2, "n1", "n2", 2, OVERLOADED.format("n2")),
             id="but not one that would only fill another node",
         ),
         pytest.param(
@@ -321,12 +322,12 @@ def at_work(*shares: float, **more: Any) -> list[GroupView]:
         ),
         pytest.param(
             cluster(*FULL, *at_work(0.5, 0.3, lags=(("n2", 101), ("n3", 0)))),
-            LeaderTransfer(1, "n1", "n3", 3, "n1 is busy for 90% of its time, n3 for 10%"),
+            LeaderTransfer(1, "n1", "n3", 3, OVERLOADED.format("n3")),
             id="never to a replica that lags",
         ),
         pytest.param(
             cluster(*FULL, *at_work(0.5, 0.3, heard=("n3",))),
-            LeaderTransfer(1, "n1", "n3", 3, "n1 is busy for 90% of its time, n3 for 10%"),
+            LeaderTransfer(1, "n1", "n3", 3, OVERLOADED.format("n3")),
             id="nor to one that the leader does not hear",
         ),
         pytest.param(
@@ -356,7 +357,7 @@ def at_work(*shares: float, **more: Any) -> list[GroupView]:
         pytest.param(
             cluster(busy("n1", 0.9, machine="m"), busy("n2", 0.1, machine="m"), CALM[2],
                     *at_work(0.5, 0.3)),
-            LeaderTransfer(1, "n1", "n2", 2, "n1 is busy for 90% of its time, n2 for 10%"),
+            LeaderTransfer(1, "n1", "n2", 2, OVERLOADED.format("n2")),
             id="a neighbour does where cores are idle",
         ),
         pytest.param(
@@ -372,7 +373,7 @@ def test_a_full_node_hands_a_group_on(view: ClusterView, step: HealingStep | Non
 
 def to_n2(*gids: int) -> HealingStep:
     """n1 hands groups to n2."""
-    reason = "n2 leads most groups of the same nodes"
+    reason = "n2 already leads most groups on the same nodes"
     transfers = tuple(LeaderTransfer(gid, "n1", "n2", 2, reason) for gid in gids)
     return transfers[0] if len(transfers) == 1 else GatherLeaders("n2", transfers, reason)
 
@@ -414,10 +415,10 @@ LED_BY_N2 = [group(gid, "n2") for gid in (5, 6, 7)]
             GatherLeaders(
                 "n1",
                 tuple(
-                    LeaderTransfer(gid, "n2", "n1", 1, "n1 leads a group of the same nodes")
+                    LeaderTransfer(gid, "n2", "n1", 1, "n1 already leads a group on the same nodes")
                     for gid in (5, 6, 7)
                 ),
-                "n1 leads a group of the same nodes",
+                "n1 already leads a group on the same nodes",
             ),
             id="not at a node with a slow disk",
         ),
@@ -433,12 +434,12 @@ LED_BY_N2 = [group(gid, "n2") for gid in (5, 6, 7)]
         ),
         pytest.param(
             cluster(*CALM, busy("n4", 0.1), group(1), group(2, nodes="n1 n2 n4"), group(3, "n2")),
-            LeaderTransfer(3, "n2", "n1", 1, "n1 leads a group of the same nodes"),
+            LeaderTransfer(3, "n2", "n1", 1, "n1 already leads a group on the same nodes"),
             id="groups of other nodes do not count",
         ),
         pytest.param(
             cluster(*CALM, group(0), group(1, "n2")),
-            LeaderTransfer(0, "n1", "n2", 2, "n2 leads a group of the same nodes"),
+            LeaderTransfer(0, "n1", "n2", 2, "n2 already leads a group on the same nodes"),
             id="where an operator put the shards is home, and not where the controller is",
         ),
     ],
@@ -455,7 +456,7 @@ def test_groups_of_the_same_nodes_gather_at_one(
 
 def test_no_node_is_the_home_of_two_more_than_another() -> None:
     others = [group(1, nodes="n1 n2 n3"), group(2, nodes="n1 n2 n4"), group(3, nodes="n1 n4 n3")]
-    reason = "n1 leads the groups of 3 sets of nodes, n2 of 0"
+    reason = "n1 leads the groups of 3 node sets, and n2 only 0"
 
     idle = plan(cluster(*CALM, busy("n4", 0.1), *others), POLICY)
     at_work = plan(cluster(CALM[0], busy("n2", 0.45), busy("n3", 0.45), busy("n4", 0.45),
@@ -470,8 +471,9 @@ def test_switched_off_it_says_what_is_wrong_and_does_nothing() -> None:
 
     assert found.step is None
     assert found.why == (
-        "n3 is dead: silent for 60 s",
-        "healing is switched off (heal: false); it would re-create group 1's replica of n3 on n4",
+        "n3 is dead: no response for 60 s",
+        "self-healing is disabled (heal: false); otherwise it would replace group 1's replica on "
+        "n3 with a new one on n4",
     )
 
 
@@ -486,40 +488,49 @@ def alone(wished: int, *others: str, nodes: str = "n1", **more: Any) -> ClusterV
     [
         pytest.param(alone(0, "n2", "n3"), (), "add-replica 1 n2`", id="nobody has said a number"),
         pytest.param(alone(1, "n2", "n3"), (), "", id="one is what was wished for"),
-        pytest.param(alone(3), (), "group 1 has 1 of 3 copies: add 2 nodes", id="no other node"),
+        pytest.param(alone(3), (), "group 1 has 1 of 3 replicas: add 2 nodes", id="no other node"),
         pytest.param(
-            alone(3, "n2"), (), "group 1 has 1 of 3 copies: add 1 node", id="two would be no better"
+            alone(3, "n2"),
+            (),
+            "group 1 has 1 of 3 replicas: add 1 node",
+            id="two would be no better",
         ),
         pytest.param(
-            alone(3, "n2", "n3", "n4"), ("n2", "n3"), "group 1 has 1 of 3 copies", id="two come"
+            alone(3, "n2", "n3", "n4"), ("n2", "n3"), "group 1 has 1 of 3 replicas", id="two come"
         ),
-        pytest.param(alone(2, "n2"), ("n2",), "group 1 has 1 of 2 copies", id="two as asked for"),
+        pytest.param(alone(2, "n2"), ("n2",), "group 1 has 1 of 2 replicas", id="two as asked for"),
         pytest.param(
             alone(5, "n2", "n3", "n4"),
             ("n2", "n3"),
-            "group 1 has 1 of 5 copies: add 1 node",
+            "group 1 has 1 of 5 replicas: add 1 node",
             id="three until there is a fifth node",
         ),
         pytest.param(
-            alone(3, "n3", nodes="n1 n2"), ("n3",), "group 1 has 2 of 3 copies", id="the third one"
+            alone(3, "n3", nodes="n1 n2"),
+            ("n3",),
+            "group 1 has 2 of 3 replicas",
+            id="the third one",
         ),
         pytest.param(alone(3, "n4", nodes="n1 n2 n3"), (), "", id="enough"),
         pytest.param(alone(3, "n5", nodes="n1 n2 n3 n4"), (), "", id="more: nothing is taken"),
         pytest.param(
-            alone(3, "n2", "n3", settled=False), (), "its members are changing", id="one at a time"
+            alone(3, "n2", "n3", settled=False),
+            (),
+            "a membership change is in progress",
+            id="one at a time",
         ),
         pytest.param(
             cluster(
                 node("n1"), node("n2", 4.0), node("n3"), group(nodes="n1 n2", wished=3, heard=())
             ),
             (),
-            "n2 is silent for 4 s",
+            "n2 has not responded for 4 s",
             id="a voter is silent: it comes back, or is replaced first",
         ),
         pytest.param(
             cluster(node("n1"), node("n2", roomy=False), node("n3"), group(nodes="n1", wished=3)),
             (),
-            "group 1 has 1 of 3 copies: add 1 node",
+            "group 1 has 1 of 3 replicas: add 1 node",
             id="a node without room does not count",
         ),
     ],
@@ -570,29 +581,33 @@ def test_half_of_the_voters_are_no_majority_that_a_change_could_ask(gone: int) -
 @pytest.mark.parametrize(
     ("view", "why"),
     [
-        (four(4.0, WITHOUT_N3), ("n3 is silent for 4 s",)),
+        (four(4.0, WITHOUT_N3), ("n3 has not responded for 4 s",)),
         (
             four(40.0, WITHOUT_N3),
-            ("n3 is dead: silent for 40 s; in 20 s its replicas are made anew",),
+            ("n3 is dead: no response for 40 s; its replicas will be replaced in 20 s",),
         ),
         (
             four(GONE, group()),
-            ("n3 does not answer the controller's leader, and group 1 hears it",),
+            (
+                "n3 is not responding to the controller's leader, but is still in contact with "
+                "group 1",
+            ),
         ),
         (
             cluster(node("n1"), node("n2"), node("n3", GONE), WITHOUT_N3),
             (
-                "n3 is dead: silent for 60 s",
-                "group 1 stays without its replica on n3: no living node with room is without a "
-                "replica of it; add a node",
+                "n3 is dead: no response for 60 s",
+                "group 1 cannot replace its replica on n3: every live node with free space "
+                "already has one or is ineligible; add a node",
             ),
         ),
         (
             cluster(node("n1"), node("n2", 5.0), node("n3", GONE), WITHOUT_N3._replace(heard=())),
             (
-                "n2 is silent for 5 s",
-                "n3 is dead: silent for 60 s",
-                "group 1 waits: a change needs a majority of its voters alive",
+                "n2 has not responded for 5 s",
+                "n3 is dead: no response for 60 s",
+                "group 1 cannot be repaired yet: a membership change requires a quorum of live "
+                "voters",
             ),
         ),
         (
@@ -601,20 +616,20 @@ def test_half_of_the_voters_are_no_majority_that_a_change_could_ask(gone: int) -
         ),
         (
             four(40.0, GroupView(7), group(nodes="n1 n2 n4")),
-            ("n3 is dead: silent for 40 s", LEADERLESS_7),  # nothing of n3 can be made anew
+            ("n3 is dead: no response for 40 s", LEADERLESS_7),  # nothing of n3 can be made anew
         ),
         (
             cluster(node("n1"), node("n2"), node("n4"), group(nodes="n1")),
             (
-                "group 1: it has one copy: with that disk its shards would be gone; "
+                "group 1: with only 1 replica, losing that disk loses the group's data; run "
                 "`shardkv ctl add-replica 1 n2`",
             ),
         ),
         (
             cluster(node("n1"), node("n2"), node("n4"), group(nodes="n1 n2")),
             (
-                "group 1: it has 2 copies: while one is away, nobody is served; "
-                "`shardkv ctl add-replica 1 n4`",
+                "group 1: with only 2 replicas, the group is unavailable whenever one is down; "
+                "run `shardkv ctl add-replica 1 n4`",
             ),
         ),
         (cluster(node("n1"), node("n2"), group(nodes="n1 n2")), ()),  # there is no third node
@@ -635,7 +650,7 @@ def test_no_more_groups_are_mended_at_once_than_allowed() -> None:
 
     assert three.step == ReplaceReplica(5, "n1", "n3", 3, "n5")
     assert four_of_them.step is None
-    assert "group 5 waits: 4 groups are being mended" in four_of_them.why
+    assert "group 5 is waiting: 4 groups are already being repaired" in four_of_them.why
 
 
 @pytest.mark.parametrize(
@@ -725,4 +740,6 @@ def test_changes_that_somebody_else_began_keep_no_group_waiting() -> None:
     assert isinstance(plan(four(GONE, WITHOUT_N3, *theirs), POLICY).step, ReplaceReplica)
     waits = plan(four(GONE, WITHOUT_N3, *ours), POLICY)
     assert not isinstance(waits.step, ReplaceReplica)
-    assert f"group 1 waits: {POLICY.changes_max} groups are being mended" in waits.why
+    assert (
+        f"group 1 is waiting: {POLICY.changes_max} groups are already being repaired" in waits.why
+    )

@@ -190,9 +190,9 @@ def test_events_are_read_off_two_looks() -> None:
     }
 
     assert texts(events_between(before, after)) == [
-        "n2 does not answer",
-        "n3 was started again",
-        "n4 answers again",
+        "n2 is not responding",
+        "n3 has restarted",
+        "n4 is responding again",
         "n5 runs version 1",
         "n1 leads group 1 in term 5",
         "shard 0 is leaving at group 1, to group 2",
@@ -286,7 +286,7 @@ def test_a_node_that_dies_is_shown_as_silent_and_its_leaderships_move(tmp_path: 
         assert shown["state"] == "silent"
         assert shown["last_seen_seconds"] > 3
         assert all(group["leader"] not in (None, victim) for group in last["groups"])
-        assert f"{victim} does not answer" in [d["text"] for k, d in told if k == "log"]
+        assert f"{victim} is not responding" in [d["text"] for k, d in told if k == "log"]
 
     with_world(tmp_path, story, fronts=3)
 

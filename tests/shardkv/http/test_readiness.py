@@ -28,13 +28,13 @@ def reasons(**what: object) -> list[str]:
         pytest.param({"age_ms": OLD_MS}, "", id="a little old"),
         pytest.param(
             {"age_ms": OLD_MS + 1},
-            "yet to catch up with its leader",
+            "not caught up with its leader",
             id="it has applied all that it holds, and holds a part",
         ),
         pytest.param(
-            {"age_ms": AGE_MS_MAX}, "yet to catch up with its leader", id="it has yet to hear"
+            {"age_ms": AGE_MS_MAX}, "not caught up with its leader", id="it has yet to hear"
         ),
-        pytest.param({"leader": ""}, "has no leader", id="nobody leads"),
+        pytest.param({"leader": ""}, "has no known leader", id="nobody leads"),
         pytest.param({"commit": 9_000}, "8991 entries behind", id="it applies"),
         pytest.param({"stopped": "broken"}, "has stopped: broken", id="it stopped"),
     ],
@@ -68,9 +68,9 @@ def test_health_warns_while_there_are_fewer_copies_than_wished_for(tmp_path: Pat
         return dict(answer.json())
 
     assert with_world(tmp_path, story)["warnings"] == [
-        "the controller's group has 3 of 5 copies: add 2 nodes",
-        "group 1 has 3 of 5 copies: add 2 nodes",
-        "group 2 has 3 of 5 copies: add 2 nodes",
+        "the controller's group has 3 of 5 replicas: add 2 nodes",
+        "group 1 has 3 of 5 replicas: add 2 nodes",
+        "group 2 has 3 of 5 replicas: add 2 nodes",
     ]
 
 

@@ -198,10 +198,10 @@ def test_events_tell_of_a_kill_and_of_the_return(cluster: Cluster) -> None:
     stream = connection.getresponse()
     cluster.kill(victim)
     cluster.wait_ended(victim)
-    _read_until(stream, f"{victim} does not answer")
+    _read_until(stream, f"{victim} is not responding")
     assert ask(port(cluster), "PUT", "/kv/meanwhile", b'{"value":"kept"}')[0] == 200
     cluster.restart(victim)
-    _read_until(stream, f"{victim} answers again")
+    _read_until(stream, f"{victim} is responding again")
     stream.close()
     connection.close()
 

@@ -91,7 +91,7 @@ def test_a_seed_whose_address_is_written_otherwise_there_says_so(seen: Answers) 
     step = next_for_new_node("127.0.0.1:1", 7, SEEDS, seen)
 
     assert isinstance(step, Wait)
-    assert "leads to this node itself, which is told to be 127.0.0.1:1" in step.reason
+    assert "resolves to this node, whose configured address is 127.0.0.1:1" in step.reason
 
 
 @dataclass
@@ -205,7 +205,7 @@ def test_a_silent_controller_is_not_made_to_grow_back_onto_the_seeds() -> None:
     """It may have been moved elsewhere since, and all nodes have just started again."""
     step = founder(node("x"), node("y", 1), node("z", 0), answers=False)
 
-    assert isinstance(step, Wait) and "does not answer" in step.reason
+    assert isinstance(step, Wait) and "is not responding" in step.reason
     assert not isinstance(founder(node("x"), node("y"), node("z"), answers=False), Wait), "born"
 
 
@@ -219,13 +219,15 @@ def test_the_founding_groups_are_spread_over_the_seeds() -> None:
 @pytest.mark.parametrize(
     ("statuses", "reason"),
     [
-        pytest.param((node("x"), None, node("z")), "b:1 must answer", id="a silent one"),
-        pytest.param((node("x"), node("y", state="starting"), node("z")), "y must run", id="early"),
-        pytest.param((node("x"), node("x"), node("z")), "one name: x, x, z", id="twins"),
+        pytest.param((node("x"), None, node("z")), "b:1 must respond", id="a silent one"),
+        pytest.param(
+            (node("x"), node("y", state="starting"), node("z")), "y must be running", id="early"
+        ),
+        pytest.param((node("x"), node("x"), node("z")), "the same name: x, x, z", id="twins"),
         pytest.param((node("x"), node("y", 1), node("z")), "was lost", id="no controller left"),
         pytest.param(
             (node("x"), node("y", heard_of=9), node("z")),
-            "y has heard of configuration 9",
+            "y has configuration 9",
             id="all replicas have moved off the seeds",
         ),
     ],
@@ -242,7 +244,7 @@ def test_a_first_seed_with_a_new_disk_lets_no_controller_be_born() -> None:
     """All seeds were just started, so none has heard of a configuration yet."""
     step = founder(node("x"), node("y"), node("z"), drew=False)
 
-    assert isinstance(step, Conflict) and "the controller is elsewhere" in step.reason
+    assert isinstance(step, Conflict) and "the controller is on other nodes" in step.reason
     begun = founder(node("x"), node("y", 0), node("z"), drew=False)
     assert begun == founder(node("x"), node("y"), node("z")), "what was begun is finished"
 

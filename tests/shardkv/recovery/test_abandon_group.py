@@ -58,8 +58,10 @@ def test_nothing_is_gone_where_every_majority_has_a_survivor(
     found = assess(1, [left(n, voters=voters, outgoing=outgoing) for n in nodes], [])
 
     assert found.safe is safe
-    assert any("MAY BE GONE" in line for line in describe_assessment(found)) is not safe
-    assert any("may be gone: nothing" in line for line in describe_assessment(found)) is safe
+    assert any("MAY BE LOST" in line for line in describe_assessment(found)) is not safe
+    assert (
+        any("no acknowledged write is lost" in line for line in describe_assessment(found)) is safe
+    )
 
 
 def test_a_majority_or_a_leader_that_lives_needs_no_recovery() -> None:
@@ -82,7 +84,7 @@ def test_a_replica_in_the_place_of_a_lost_one_is_no_majority() -> None:
     assert not found.alive and not found.safe
     assert found.choice is not None and found.choice.node == "n1"
     assert any(
-        line.startswith("n2") and "does not vote" in line for line in describe_assessment(found)
+        line.startswith("n2") and "not a voter" in line for line in describe_assessment(found)
     )
 
 
@@ -114,8 +116,8 @@ def test_replicas_of_a_former_group_tell_nothing_of_the_later_one() -> None:
 
     assert not found.safe
     lines = describe_assessment(found)
-    assert "GONE: everything that was written since group 1 was recovered" in "\n".join(lines)
-    assert not any("may be gone: nothing" in line for line in lines)
+    assert "LOST: every write since group 1 was last recovered" in "\n".join(lines)
+    assert not any("no acknowledged write is lost" in line for line in lines)
     assert lines[-1].endswith("apply 1 --cluster ID --although-former")
 
 
@@ -123,18 +125,20 @@ def test_what_is_certain_kept_and_gone_is_said() -> None:
     lines = describe_assessment(assess(1, [left("n1", (2, 10), commit=8)], ["n2"]))
 
     assert lines == [
-        "n1: replica 1 of 75757575, entry 10 of term 2, commit 8; runs",
-        "n2: no answer, or nothing there",
-        "n3: no answer, or nothing there",
-        "certain: entries up to 8 were committed, and are kept",
-        "kept: entries 9 to 10 of n1; they may never have been acknowledged, or have been refused",
-        "MAY BE GONE: acknowledged writes in entries 9 to an end unknown: the lost replicas may "
-        "have held them, and nobody who is left can tell",
-        "MAY BE HALF GONE: transactions among them whose other keys lie with other groups",
-        "versions: every write from then on gets one above all that were given before, so none "
-        "that was read comes again for another value; but those of the kept entries may: read such "
-        "keys again before you rely on one",
-        "to go on from n1: shardkv ctl recover apply 1 --cluster ID",
+        "n1: replica 1 of 75757575, entry 10 of term 2, commit 8; running",
+        "n2: no response, or no replica",
+        "n3: no response, or no replica",
+        "committed: entries up to 8 are known to be committed and will be kept",
+        "uncertain: entries 9 to 10 of n1 will also be kept, but may never have been acknowledged "
+        "or may have been rejected",
+        "MAY BE LOST: acknowledged writes in entries 9 and later; the lost replicas may have held "
+        "some, and the survivors have no way to tell",
+        "MAY BE PARTLY LOST: transactions in those entries that also wrote keys in other groups",
+        "versions: writes after the recovery get higher versions than any issued before, so a "
+        "version that a client has read is never reused for another value, except for the "
+        "versions of the uncertain entries; read those keys again before you rely on their "
+        "versions",
+        "to recover from n1, run: shardkv ctl recover apply 1 --cluster ID",
     ]
 
 
@@ -144,9 +148,11 @@ def test_what_only_another_holds_is_not_called_kept() -> None:
     away = left("n2", (3, 10), boot=0, commit=9)
     lines = describe_assessment(assess(1, [left("n1", (2, 12), commit=6), away], ["n3"]))
 
-    assert "certain: entries up to 6 were committed, and are kept" in lines
-    assert any(line.startswith("kept: entries 7 to 12 of n1; ") for line in lines)
-    assert any("MAY BE GONE: acknowledged writes in entries 7 to 10, and" in it for it in lines)
+    assert "committed: entries up to 6 are known to be committed and will be kept" in lines
+    assert any(line.startswith("uncertain: entries 7 to 12 of n1 ") for line in lines)
+    assert any(
+        "MAY BE LOST: acknowledged writes in entries 7 to 10 and beyond" in it for it in lines
+    )
 
 
 def test_versions_are_spoken_of_where_there_are_any() -> None:
@@ -154,7 +160,7 @@ def test_versions_are_spoken_of_where_there_are_any() -> None:
     controller = describe_assessment(assess(0, [left("n1", (2, 10))], ["n2"]))
 
     (line,) = [line for line in certain if line.startswith("versions: ")]
-    assert line.endswith("comes again for another value"), "no entry is kept that may be another's"
+    assert line.endswith("never reused for another value"), "no entry is kept that may be another's"
     assert not any(line.startswith("versions") for line in controller)
 
 

@@ -94,14 +94,19 @@ def test_a_plan_says_what_would_be_taken_over_and_what_nobody_has() -> None:
     found, lines = plan(1, n1=Node(ONE, TWO, THREE), n2=Node(), n3=None)
     assert found == MissedChanges(1, 3, ())
     assert lines == [
-        "configurations 2 to 3: nodes know of them and it does not; they are taken over"
+        "configurations 2 to 3: missing from the survivor; they will be copied from other nodes"
     ]
     found, lines = plan(1, n1=Node(ONE), n2=Node(THREE))
     assert found == MissedChanges(1, 3, (2,))
-    assert "MISSING: configuration 2" in lines[1] and "start the nodes" in lines[1]
+    assert (
+        "MISSING: no responding node has configuration 2" in lines[1]
+        and "start the nodes" in lines[1]
+    )
     found, lines = plan(3, n1=Node(THREE), n2=None)
     assert found == MissedChanges(3, 3, ())
-    assert lines == ["configurations: it has all that a node which answers knows of, up to 3"]
+    assert lines == [
+        "configurations: the survivor has every one that the responding nodes know, up to 3"
+    ]
 
 
 def test_a_later_directory_alone_is_lacking_too() -> None:
@@ -111,12 +116,12 @@ def test_a_later_directory_alone_is_lacking_too() -> None:
 
 
 def test_a_page_that_nobody_has_stops_it_and_says_what_to_do() -> None:
-    with pytest.raises(HistoryParted, match=r"configuration 2 was decided.*start the nodes"):
+    with pytest.raises(HistoryParted, match=r"configuration 2 was committed.*start the nodes"):
         ask(View(ONE, Directory(4)), n1=Node(ONE), n2=Node(THREE))
 
 
 def test_a_number_that_means_two_configurations_is_said_aloud() -> None:
-    with pytest.raises(HistoryParted, match="configuration 2 is another one"):
+    with pytest.raises(HistoryParted, match="configuration 2 differs between"):
         ask(View(OTHER_TWO.configs[2], Directory(4)), n1=Node(TWO))
 
 

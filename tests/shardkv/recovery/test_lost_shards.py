@@ -139,12 +139,13 @@ def test_the_words_name_each_shard_and_what_is_gone() -> None:
     )  # fmt: skip
 
     assert describe_shard_outcomes(found) == [
-        "n2 was left behind: its log ends in configuration 1, the newest is 4",
-        "BEGIN ANEW, EMPTY: shards 0, 1, which had come from group 2 by configuration 2, in "
-        "entries that nobody who is left has; group 2 has dropped them since: every acknowledged "
-        "write to their keys is gone",
-        "MAY BEGIN ANEW, EMPTY: shard 1, which had come from group 3 by configuration 3: group 3 "
-        "has no leader to say who has them now. If it lost its majority too, recover it first",
+        "n2 is out of date: its log ends at configuration 1, but the newest is 4",
+        "WILL RESTART EMPTY: shards 0, 1, received from group 2 in configuration 2. No survivor "
+        "has those log entries, and group 2 has since deleted the data, so every acknowledged "
+        "write to the affected keys is lost",
+        "MAY RESTART EMPTY: shard 1, received from group 3 in configuration 3. Group 3 has no "
+        "leader, so it is unknown whether the data still exists. If that group has also lost its "
+        "quorum, recover it first",
     ]
 
 

@@ -73,7 +73,7 @@ def test_one_silenced_replica_tells_that_the_others_are_former_ones_too() -> Non
 
     for found in (run(planned(Nodes(silenced, other))), run(planned(Nodes(silenced), other))):
         assert found.former and not found.safe
-        with pytest.raises(RecoveryRefused, match="as it was before it was recovered"):
+        with pytest.raises(RecoveryRefused, match="predates an earlier recovery"):
             choose_survivor(found)
 
 
@@ -98,7 +98,9 @@ def test_nothing_is_done_while_the_former_controller_leads_too(
     async def main() -> None:
         names = {name: name for name in ("n1", "n2", "n3")}
         recoverer = Recoverer(cast(Any, nodes), names, Random(1), lambda _: None)
-        with pytest.raises(RecoveryRefused, match=r"n1 .* and n3 .* lead two groups 0"):
+        with pytest.raises(
+            RecoveryRefused, match=r"n1 .* and n3 .* lead two different incarnations of group 0"
+        ):
             async with asyncio.timeout(60):
                 await step(recoverer)
 
@@ -137,7 +139,7 @@ def test_the_last_group_is_not_given_up_and_a_dry_run_says_so() -> None:
 
     async def main() -> None:
         abandoner = Abandoner(cast(Any, Nodes()), {"n1": "n1"}, lambda _: None)
-        with pytest.raises(RecoveryRefused, match=r"the last one: .* let another join first"):
+        with pytest.raises(RecoveryRefused, match=r"the last one, .* add another group first"):
             await abandoner.to_abandon(
                 cast(Any, None), controller.machine.view, 1, although_held=False
             )
@@ -155,7 +157,7 @@ def test_a_group_whose_replica_stopped_is_still_on_a_disk() -> None:
 
     async def main() -> None:
         abandoner = Abandoner(cast(Any, Nodes(stopped)), {"n1": "n1"}, lambda _: None)
-        with pytest.raises(RecoveryRefused, match=r"n1 still holds group 1 .* KeyError: 7\. Start"):
+        with pytest.raises(RecoveryRefused, match=r"n1 still has group 1 .* KeyError: 7\. Restart"):
             await abandoner.to_abandon(cast(Any, None), view, 1, although_held=False)
 
     run(main())

@@ -168,7 +168,9 @@ def test_a_replica_of_the_controller_goes_only_where_a_later_group_is_known(
         if goes:
             await told
         else:
-            with pytest.raises(Refused, match="no node that answers has a later group 0"):
+            with pytest.raises(
+                Refused, match="no responding node has a newer incarnation of group 0"
+            ):
                 await told
 
         assert ("retired 1004" in world.done) is goes

@@ -104,11 +104,11 @@ def test_auto_takes_its_address_from_the_file(
 ) -> None:
     auto = ["auto", "--data", str(tmp_path / "d"), "--config", str(shared)]
     assert run(auto) == 2
-    assert "SHARDKV_CLIENT (or --client) is needed" in capsys.readouterr().err
+    assert "SHARDKV_CLIENT (or --client) is required" in capsys.readouterr().err
 
     shared.write_text(shared.read_text() + "client: 127.0.0.1:1\n")
     assert run(auto) == 2
-    assert "seeds must name" in capsys.readouterr().err
+    assert "seeds must list" in capsys.readouterr().err
 
 
 def test_a_node_without_its_own_file_is_what_the_shared_one_says(shared: Path) -> None:

@@ -87,7 +87,7 @@ def test_a_difference_is_looked_at_again_until_it_is_put_right(shard: int, named
         inspector.wrong[shard] = {"n1": b"a", "n2": b"b", "n3": b"c"}
         await asyncio.sleep(1.2 * ROUND_SECONDS)
         assert len(inspector.warnings) == inspector.found == 1
-        assert named in inspector.warnings[0] and "none is known wrong" in inspector.warnings[0]
+        assert named in inspector.warnings[0] and "no majority shows which" in inspector.warnings[0]
         before = len(inspector.looked[key])
         await asyncio.sleep(20 * AGAIN_SECONDS)
         looks = (len(inspector.looked[key]) - before) / 2  # twice, as it still differs
