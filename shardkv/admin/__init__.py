@@ -1,1 +1,1 @@
-"""What an operator does to a running cluster: groups, members, copies."""
+"""Administrative operations on a cluster: groups, membership, replication and users."""

@@ -1,8 +1,9 @@
-"""What protection asks of who founds a cluster, and of a node that joins one.
+"""Authentication setup for bootstrapping a cluster and for joining one.
 
-*A cluster with `admin_password_file` is never open.* Its founder gives the controller a table with
-the operator `admin` before the first configuration. Until then its nodes let nobody but nodes in
-(`node/auth/access_feed.py`), so no stranger can put a table there first.
+*A cluster with `admin_password_file` never runs without authentication.* Before the first
+configuration, the bootstrap node gives the controller a user table that contains the operator
+`admin`. Until then, nodes accept only other nodes (`node/auth/access_feed.py`), so an
+unauthenticated client cannot install its own table first.
 """
 
 import asyncio
@@ -36,7 +37,11 @@ NO_NODE: Final = (
 
 
 def admin_password(file: Path) -> str:
-    """Return the password in `admin_password_file`. Raises ConfigError, which never quotes it."""
+    """Return the password in `admin_password_file`.
+
+    Raises:
+        ConfigError: The file has no valid password. The message never quotes the password.
+    """
     try:
         return tokens.check_password(secret_files.read_line(file, "admin_password_file"))
     except ConfigError:
@@ -49,15 +54,17 @@ def admin_password(file: Path) -> str:
 async def enable_initial_auth(
     client: ControllerClient, file: Path | None, draw: Callable[[int], bytes], *, deadline: float
 ) -> None:
-    """Let only `admin` in, with the password of the file. Does nothing without a file, or where
-    there is a configuration or a table already: so it may be repeated.
+    """Restrict access to the user `admin`, with the password in `file`.
+
+    This is idempotent: it does nothing if `file` is None or the cluster already has a configuration
+    or a user table.
 
     Args:
-        draw: Gives so many random bytes.
+        draw: Returns the given number of random bytes.
 
     Raises:
-        ConfigError: the file has no password.
-        ShardCtrlerError: the controller does not answer, or refuses.
+        ConfigError: The file has no valid password.
+        ShardCtrlerError: The controller is unavailable or rejected the table.
     """
     if file is None:
         return
@@ -73,24 +80,26 @@ async def enable_initial_auth(
     )
     stored = StoredSecret(SecretKind.PASSWORD, tokens.digest_of(made.secret))
     table = UserTable(salt, (User(ANYBODY), User(ADMIN, operates=True, secrets=(stored,))))
-    with suppress(AccessChanged):  # an earlier attempt, whose answer was lost
+    with suppress(AccessChanged):  # An earlier attempt succeeded, but its reply was lost.
         await client.set_access(encode_table(table), expected=0, timeout=deadline - loop.time())
 
 
 async def check_joining(
     transport: Transport, address: str, found: ClusterInfo, *, proves: bool
 ) -> None:
-    """Refuse a new node whom the cluster will not take for one. Its silence refuses nothing.
+    """Check that the cluster will authenticate a new node. The check passes if there is no
+    response.
 
     Args:
-        transport: Shows what the new node will.
-        address: Of a node of the cluster, which has said `found`.
-        proves: Whether the new node has a secret, or a certificate that is asked for.
+        transport: Presents the credentials that the new node will use.
+        address: The address of the cluster node that returned `found`.
+        proves: Whether the new node has the node secret, or a certificate that the cluster
+            requests.
 
     Raises:
-        ConfigError: says what the node needs.
+        ConfigError: The new node lacks valid credentials.
     """
-    if found.salt and not proves:  # only a table has a salt
+    if found.salt and not proves:  # Only a cluster with a user table has a salt.
         raise ConfigError(NO_NODE)
     try:
         await transport.call(Address(address), TABLE, b"", timeout=ASK_SECONDS)

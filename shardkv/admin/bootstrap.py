@@ -1,14 +1,17 @@
-"""How groups are born and grow: what is the next missing step? Pure; `launcher` and `ctl` act.
+"""Group bootstrap: decide the next step in creating a group and adding its members.
 
-A group is born with one voter. Every other member comes in through the group's own log: the leader
-adds it as a learner (which gives it its replica id), the node creates a blank replica of that id,
-and the leader makes it a voter once it has caught up. Whoever was cut off in the middle is
-finished by asking again: each step is read off from what is there.
+This module performs no I/O; `shardkv up` and `shardkv ctl` execute the steps.
 
-Why this never forgets a promise: a replica is created under an id only by the one who has just been
-given that id, on the very process (`boot`) that was seen without one. A learner whose node has no
-replica is never filled again: it is removed, and the node comes in under a new id. So a node that
-lost its disk can never pose as the voter it was.
+A group starts with one voter. Every other member joins through the group's Raft log: the leader
+adds it as a learner, which assigns its replica ID; the node creates an empty replica with that ID;
+and the leader promotes it to a voter once it has caught up. Each step is derived from the observed
+state, so an interrupted bootstrap resumes when it is run again.
+
+Invariant: a node that lost its disk can never act as the voter that it used to be, so no vote or
+acknowledgment is forgotten. This holds because only the caller that was just assigned a replica ID
+creates a replica with it, and only on the same node process (`boot`) that it observed without one.
+A learner whose node has no replica is never created a second time. It is removed, and the node
+joins again under a new ID.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,10 +23,10 @@ from shardkv.util.text import name_of, named
 
 
 def too_few_voters_warning(voters: int, nodes: int) -> str:
-    """What a group risks that has fewer voters than it could have; "" if it has enough.
+    """Describe the risk of having fewer voters than possible, or return "" if there are enough.
 
     Args:
-        nodes: That could hold one.
+        nodes: The number of nodes that could hold a voter.
     """
     if voters >= min(COPIES, nodes):
         return ""
@@ -33,12 +36,13 @@ def too_few_voters_warning(voters: int, nodes: int) -> str:
 
 
 def under_replication_warning(gid: int, copies: int, wished: int, nodes: int) -> str:
-    """What a group lacks that has fewer copies than were wished for; "" if it has enough.
+    """Describe how a group falls short of its replication factor, or return "" if it does not.
 
     Args:
-        wished: 0 if nobody has said, as where an embedded store became a node. Then a group shall
-            have as many as there are nodes for, up to three; but none is made before somebody says.
-        nodes: That hold one, or could.
+        wished: The replication factor, or 0 if none is set, as when an embedded store became a
+            node. The target is then one replica per node, up to three, but no replica is added
+            until a factor is set.
+        nodes: The number of nodes that hold or could hold a replica.
     """
     if not wished and copies < min(COPIES, nodes):
         found = f"{name_of(gid)} has {copies} of {COPIES} replicas"
@@ -54,21 +58,21 @@ def under_replication_warning(gid: int, copies: int, wished: int, nodes: int) ->
 
 
 class GroupSpec(NamedTuple):
-    """A group as it should be: its nodes, the founder first."""
+    """The desired nodes of a group, with the bootstrap node first."""
 
     gid: int
     nodes: tuple[str, ...]
 
 
 class BootstrapGroup(NamedTuple):
-    """Create the group on its founder."""
+    """A step that creates the group on its bootstrap node."""
 
     gid: int
     node: str
 
 
 class AddMembers(NamedTuple):
-    """Have the leader add these nodes, and create a replica on each."""
+    """A step that adds these nodes through the leader and creates a replica on each."""
 
     gid: int
     leader: str
@@ -76,7 +80,7 @@ class AddMembers(NamedTuple):
 
 
 class RemoveLearners(NamedTuple):
-    """Have the leader remove learners that were never filled."""
+    """A step that removes learners through the leader, such as those whose replica is missing."""
 
     gid: int
     leader: str
@@ -84,20 +88,20 @@ class RemoveLearners(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """Nothing to do but wait, for the reason given."""
+    """No step can be taken yet, for the given reason."""
 
     reason: str
 
 
 class Complete(NamedTuple):
-    """Every node of the wish is a voter."""
+    """The desired state has been reached."""
 
 
 BootstrapStep: TypeAlias = BootstrapGroup | AddMembers | RemoveLearners | Wait | Complete
 
 
 def next_step(wish: GroupSpec, seen: Seen) -> BootstrapStep:
-    """What to do next for one group."""
+    """Return the next bootstrap step for one group."""
     answered = {node: status for node, status in seen.items() if status is not None}
     silent = [node for node in wish.nodes if node not in answered]
     if not any(status.replica(wish.gid) for status in answered.values()):
@@ -127,7 +131,7 @@ def next_step(wish: GroupSpec, seen: Seen) -> BootstrapStep:
 def _sorted_out(
     wish: GroupSpec, group: ReplicaStatus, answered: Mapping[str, NodeStatus]
 ) -> tuple[list[int], list[str], list[str]]:
-    """Learners that were never filled, nodes that catch up, and nodes that are no members."""
+    """Return the learners without a replica, the nodes catching up, and the non-member nodes."""
     voters = {member.node for member in group.voters}
     learners = {member.node: member for member in group.learners}
     orphans, filling, missing = [], [], []
@@ -149,18 +153,22 @@ def _sorted_out(
 
 
 def count_disjoint_groups(nodes: int, replicas: int) -> int:
-    """How many groups can live on nodes of their own; at least one. More than that would share
-    nodes, and each that is busy costs its own rounds of messages and syncs there."""
+    """Return how many groups fit on disjoint sets of nodes, but at least 1.
+
+    Additional groups would share nodes, where each busy group adds its own messages and fsyncs.
+    """
     return max(1, nodes // max(1, replicas))
 
 
 def place_groups(nodes: Sequence[str], groups: int, replicas: int) -> tuple[GroupSpec, ...]:
-    """Place the controller (gid 0) and `groups` groups evenly: no node holds two replicas more
-    than another. The founders, who lead first, go round too; but groups of the same nodes have the
-    same one, since what one node leads shares its syncs and messages.
+    """Distribute the controller (group 0) and `groups` data groups evenly over the nodes.
+
+    The replica counts of any two nodes differ by at most 1. The bootstrap nodes, which become the
+    first leaders, are also distributed. However, groups on the same set of nodes get the same
+    bootstrap node, because groups with a common leader share fsyncs and messages.
 
     Args:
-        nodes: At least `replicas` of them.
+        nodes: At least `replicas` node names.
     """
     held = dict.fromkeys(nodes, 0)
     founded = dict.fromkeys(nodes, 0)

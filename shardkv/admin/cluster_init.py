@@ -1,7 +1,7 @@
-"""Makes the directories of a new cluster's nodes, and checks those of one that is there.
+"""Create the node directories of a new cluster, or validate those of an existing one.
 
-It is done in an order that a kill at any point leaves repeatable: what is wished for is written
-down first, then each node is made, and the file of the cluster comes last.
+Creation can be repeated after a crash at any point: the plan is written first, then each node is
+created, and the cluster file is written last.
 """
 
 import errno
@@ -42,7 +42,7 @@ HOST: Final = "127.0.0.1"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterOptions:
-    """What `up` was asked for; None where no flag was given."""
+    """The options of `shardkv up`. A field is None if its flag was not given."""
 
     data: Path
     nodes: int | None = None
@@ -51,16 +51,16 @@ class ClusterOptions:
     shards: int | None = None
     base_port: int | None = None
     config: Path | None = None
-    """A file of settings that all nodes share."""
+    """A settings file shared by all nodes."""
     keep_writes: tuple[str, ...] = ()
-    """The setting, for nodes that are made now."""
+    """The hinted handoff prefixes for newly created nodes."""
 
 
 def new_cluster_file(plan: ClusterOptions, cluster: str) -> ClusterFile:
-    """The cluster that an empty directory gets. Pure.
+    """Return the layout of a new cluster, without creating anything.
 
     Raises:
-        ConfigError: the flags do not fit together.
+        ConfigError: The flags conflict with each other.
     """
     nodes = NODES_DEFAULT if plan.nodes is None else plan.nodes
     replicas = min(REPLICAS_DEFAULT, nodes) if plan.replicas is None else plan.replicas
@@ -99,10 +99,10 @@ def new_cluster_file(plan: ClusterOptions, cluster: str) -> ClusterFile:
 
 
 def preview_cluster(plan: ClusterOptions) -> ClusterFile:
-    """The cluster that the directory has, or is to get. Nothing is made.
+    """Return the cluster that exists or would be created in the directory, without creating it.
 
     Raises:
-        ConfigError: the flags do not fit together, or contradict what is there.
+        ConfigError: The flags conflict with each other or with the existing cluster.
     """
     for name in (cluster_file.NAME, FOUNDING):
         if (plan.data / name).exists():
@@ -113,11 +113,7 @@ def preview_cluster(plan: ClusterOptions) -> ClusterFile:
 
 
 def check_options_match(plan: ClusterOptions, found: ClusterFile) -> None:
-    """Refuse flags that contradict the cluster that is there.
-
-    Raises:
-        ConfigError: names the flag, what it says and what is there.
-    """
+    """Raise `ConfigError` if a flag conflicts with the existing cluster."""
     first = next(iter(found.nodes.values()))
     there = {
         "--nodes": (plan.nodes, len(found.nodes)),
@@ -136,13 +132,13 @@ def check_options_match(plan: ClusterOptions, found: ClusterFile) -> None:
 
 
 def group_specs(file: ClusterFile) -> tuple[GroupSpec, ...]:
-    """The controller and the founding groups."""
+    """Return the controller group followed by the initial data groups."""
     groups = [GroupSpec(gid, nodes) for gid, nodes in file.groups.items()]
     return (GroupSpec(CONTROLLER, file.controller), *groups)
 
 
 class DirectoryLock:
-    """Held while `up` runs on a directory. The system releases it when the process ends."""
+    """A lock that `up` holds on its directory. The OS releases it when the process exits."""
 
     def __init__(self, directory: Path) -> None:
         self._file: IO[str] = (directory / LOCK).open("a")
@@ -162,11 +158,10 @@ class DirectoryLock:
 
 
 def prepare(plan: ClusterOptions) -> ClusterFile:
-    """The cluster of the directory: the one that is there, or a new one with all its directories
-    made.
+    """Return the cluster in the directory, creating it and its node directories if necessary.
 
     Raises:
-        ConfigError, DataUnusable, AddressInUse, DataInUse: nothing was changed.
+        ConfigError, DataUnusable, AddressInUse, DataInUse: Nothing was changed.
     """
     existing = plan.data / cluster_file.NAME
     unfinished = plan.data / FOUNDING
@@ -186,7 +181,7 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
         here = with_actual_addresses(with_actual_directories(found, plan.data))
         check_ports(here)
         ensure_node_secret(plan.data / name for name in found.nodes)
-        if here != found:  # moved, copied or set otherwise since
+        if here != found:  # The cluster has been moved, copied or reconfigured.
             here.write(plan.data)
         return here
     if unfinished.exists():
@@ -207,11 +202,11 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
 
 
 def check_hinted_handoff(plan: ClusterOptions, found: ClusterFile) -> None:
-    """Refuse `--keep-writes` for nodes that were made with another. Raises ConfigError."""
+    """Raise `ConfigError` if existing nodes have other hinted handoff prefixes than requested."""
     for name in found.nodes if plan.keep_writes else ():
         file = plan.data / name / node_directory.SETTINGS_FILE
         if not file.exists():
-            continue  # the caller says what is missing
+            continue  # The caller reports missing nodes.
         given = sources.read_file(file).get("keep_writes")
         text = [] if given is None else given.text
         if set(text.split(",") if isinstance(text, str) else text) != set(plan.keep_writes):
@@ -223,11 +218,7 @@ def check_hinted_handoff(plan: ClusterOptions, found: ClusterFile) -> None:
 
 
 def check_vacant(directory: Path) -> None:
-    """Refuse to found a cluster among somebody else's files.
-
-    Raises:
-        DataUnusable: names one of them.
-    """
+    """Raise `DataUnusable` if the directory for a new cluster contains unrelated files."""
     if node_directory.exists(directory):
         raise DataUnusable(
             f"{directory}: contains a single node, but a cluster needs its own directory. "
@@ -243,7 +234,7 @@ def check_vacant(directory: Path) -> None:
 
 
 def with_actual_directories(found: ClusterFile, data: Path) -> ClusterFile:
-    """The cluster of a directory, with its nodes' directories below that, wherever it was made."""
+    """Return the cluster with its node directories under `data`, wherever it was created."""
     nodes = {
         name: place
         if Path(place.data) == data / name
@@ -254,13 +245,16 @@ def with_actual_directories(found: ClusterFile, data: Path) -> ClusterFile:
 
 
 def with_actual_addresses(found: ClusterFile) -> ClusterFile:
-    """The cluster with the addresses that its nodes' own settings name by now."""
+    """Return the cluster with the addresses that are currently in its nodes' settings files."""
     return replace(found, nodes={name: _as_set(place) for name, place in found.nodes.items()})
 
 
 def _as_set(place: NodeEntry) -> NodeEntry:
-    """The node's place, with its addresses as set. Settings that cannot be read change nothing: the
-    node says itself what is wrong."""
+    """Return the entry with the addresses from the node's settings file.
+
+    If the settings are unreadable, the entry is unchanged; the node reports the error when it
+    starts.
+    """
     try:
         given = sources.read_file(Path(place.data) / node_directory.SETTINGS_FILE)
         texts = {key: str(given[key].text) for key in ("client", "peer", "http") if key in given}
@@ -273,11 +267,7 @@ def _as_set(place: NodeEntry) -> NodeEntry:
 
 
 def check_owner(directory: Path, name: str, cluster: str) -> None:
-    """Refuse a directory that another node, or a node of another cluster, left there.
-
-    Raises:
-        DataUnusable: names whose it is.
-    """
+    """Raise `DataUnusable` if the directory belongs to another node or cluster."""
     owner = node_directory.identity(directory)
     if (owner.node, owner.cluster.hex()) != (name, cluster):
         raise DataUnusable(
@@ -288,7 +278,7 @@ def check_owner(directory: Path, name: str, cluster: str) -> None:
 
 
 def ensure_node_secret(nodes: Iterable[Path]) -> None:
-    """Nodes of an older version lack what they are to know each other by."""
+    """Write the shared node secret to nodes that were created without one by an older version."""
     directories = list(nodes)
     secret = node_secret.shared_by(directories)
     for directory in directories:
@@ -304,7 +294,7 @@ def make_node(
     secret: bytes,
     keeps: tuple[str, ...] = (),
 ) -> None:
-    """Make a node's directory, unless it is made."""
+    """Create a node's directory unless it already exists."""
     if node_directory.exists(directory):
         return
     node_directory.create(
@@ -324,12 +314,11 @@ def make_node(
 
 
 def check_ports(file: ClusterFile) -> None:
-    """Find a port that is in use before anything is touched. A node that runs uses its own ports,
-    so they are not looked at.
+    """Check that all ports are free before anything is modified, skipping nodes that are running.
 
     Raises:
-        AddressInUse: names the port.
-        DataInUse: a node is just being started.
+        AddressInUse: A port is in use.
+        DataInUse: A node is currently starting.
     """
     for place in file.nodes.values():
         if node_directory.running_pid(Path(place.data)) is not None:

@@ -1,5 +1,8 @@
-"""Changes of the cluster's configuration as an operator makes them. Groups that do not exist yet
-are born and grown first, and everything ends in one numbered change by the controller."""
+"""Operator-initiated configuration changes: joining and removing groups.
+
+Groups that do not exist yet are first bootstrapped and given their members. The controller then
+applies the whole change as one numbered configuration.
+"""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -39,11 +42,11 @@ STATES_SECONDS: Final = 2.0
 NODES_OF_GROUP_MAX: Final = VOTERS_MAX
 GID_MAX: Final = fields.GID_MAX
 SHARDS_OF_GROUP: Final = 5
-"""With so many shards a group, none owns more than a fifth above the mean."""
+"""The recommended minimum of shards per group, which keeps each within 20% above the mean."""
 
 
 class GroupIsElsewhere(ShardKVError):
-    """A gid means one group for ever, and that one lives on other nodes."""
+    """The group already exists on other nodes. A group ID is never reused for another group."""
 
     def __init__(self, gid: int, nodes: Sequence[str]) -> None:
         super().__init__(
@@ -53,7 +56,7 @@ class GroupIsElsewhere(ShardKVError):
 
 
 class TooFewCopies(ShardKVError):
-    """A group would have fewer voters than there are nodes for, and nobody said that it may."""
+    """A group would have fewer voters than the nodes allow, and `few_copies` was not set."""
 
     def __init__(self, gid: int, risk: str) -> None:
         super().__init__(
@@ -65,9 +68,11 @@ class TooFewCopies(ShardKVError):
 async def join_initial_groups(
     client: ControllerClient, operator: Operator, founders: Sequence[GroupSpec], *, deadline: float
 ) -> None:
-    """Let the founding groups take part, all in configuration 1. Does nothing if there is one
-    already. The cluster remembers that it gives work to nodes which join later: one that an older
-    version founded does so only when it is told to."""
+    """Join the initial groups in configuration 1, unless a configuration already exists.
+
+    This also enables automatic scale-out onto nodes that join later. In a cluster bootstrapped by
+    an older version, an operator has to enable it explicitly.
+    """
     left = deadline - asyncio.get_running_loop().time()
     view = await client.newest(timeout=left)
     if view.config.number > 0 or not founders:
@@ -82,7 +87,7 @@ async def join_initial_groups(
     try:
         await client.join(groups, expect=ConfigNumber(0), timeout=left)
     except ConfigChanged:
-        return  # somebody else finished the founding
+        return  # Another process finished the bootstrap.
 
 
 async def join(
@@ -95,19 +100,21 @@ async def join(
     deadline: float,
     progress: Callable[[str], None],
 ) -> ConfigNumber:
-    """Let groups take part: those that do not exist are born on their nodes and grown first.
-    Nothing is done about those that take part already.
+    """Join groups to the cluster, first bootstrapping those that do not exist yet.
+
+    Groups that have already joined are ignored.
 
     Args:
-        expect: The join is refused if another configuration is the newest by then; None: never.
-        few_copies: Whether a new group may have fewer voters than there are nodes for.
+        expect: If not None, the join is rejected unless this is still the newest configuration.
+        few_copies: Whether a new group may have fewer voters than the nodes allow.
 
     Raises:
-        ConfigError, UnknownNode, GroupIsElsewhere, TooFewCopies: nothing was changed.
-        NodeCordoned: a node is out of service. If it was cordoned during the join, a group that
-            was already created stays without shards.
-        ChangeRefused: by the controller. A group that was born stays, and can join later.
-        Unavailable, OutcomeUnknown: in time there was no answer, or none that is certain.
+        ConfigError, UnknownNode, GroupIsElsewhere, TooFewCopies: Nothing was changed.
+        NodeCordoned: A node is out of service. If it was cordoned during the join, a group that was
+            already created stays without shards.
+        ChangeRefused: The controller rejected the join. A group that was already created remains
+            and can join later.
+        Unavailable, OutcomeUnknown: No definite response arrived before the deadline.
     """
     left = deadline - asyncio.get_running_loop().time()
     view = await client.newest(timeout=left)
@@ -120,7 +127,7 @@ async def join(
     if not wishes:
         progress(
             "nothing to do: the groups have already joined"
-        )  # asked again, after it was cut off or its answer was lost
+        )  # This may be a retry after an interruption or a lost reply.
         return view.config.number
     if thin := few_shards_warning(len(view.config.shards), len(view.config.groups) + len(wishes)):
         progress(thin)
@@ -133,8 +140,10 @@ async def join(
 
     seen = await operator.grow(wishes, deadline=deadline, progress=progress, check=check_states)
     await check_states()  # A drain that starts after this read sees the new groups.
-    if few_copies:  # before they take part: from then on healing makes the copies wished for
-        few = {wish.gid: len(wish.nodes) for wish in wishes}  # growth would make it COPIES
+    # Do this before the join, after which self-healing enforces the replication factor.
+    if few_copies:
+        # Automatic scale-out would raise the factor to COPIES.
+        few = {wish.gid: len(wish.nodes) for wish in wishes}
         await client.set_replication_factor(
             lambda said: said._replace(
                 own={**said.own}
@@ -156,11 +165,11 @@ async def leave(
     deadline: float,
     progress: Callable[[str], None],
 ) -> ConfigNumber:
-    """Let groups take part no more; nothing is done where none of them does.
+    """Remove groups from the configuration. Groups that have already left are ignored.
 
     Raises:
-        ChangeRefused: nothing was changed.
-        Unavailable, OutcomeUnknown.
+        ChangeRefused: Nothing was changed.
+        Unavailable, OutcomeUnknown: No definite response arrived before the deadline.
     """
     loop = asyncio.get_running_loop()
     view = await client.newest(timeout=deadline - loop.time())
@@ -168,14 +177,16 @@ async def leave(
     if not groups:
         progress(
             "nothing to do: the groups have already left"
-        )  # asked again, after an answer that was lost
+        )  # This may be a retry after a lost reply.
         return view.config.number
     return await client.leave(groups, timeout=deadline - loop.time())
 
 
 def few_shards_warning(shards: int, groups: int) -> str:
-    """What so few shards for so many groups mean; "" if there are enough. Groups own equally many,
-    give or take one, which is much where each has few."""
+    """Return a warning if there are too few shards to balance the groups, or "" otherwise.
+
+    The groups' shard counts differ by at most 1, which is significant when each group has few.
+    """
     least, rest = divmod(shards, groups)
     if shards >= SHARDS_OF_GROUP * groups:
         return ""
@@ -191,18 +202,18 @@ def few_shards_warning(shards: int, groups: int) -> str:
 
 
 def missing(wishes: Sequence[GroupSpec], view: View) -> list[GroupSpec]:
-    """The groups that do not take part yet."""
+    """Return the groups that have not joined yet."""
     return [wish for wish in wishes if GroupId(wish.gid) not in view.config.groups]
 
 
 def remaining(gids: Sequence[int], view: View) -> list[GroupId]:
-    """The groups that have not left yet, and those that never were."""
+    """Return the groups that have not left yet, including those that never existed."""
     config, known = view.config.groups, view.directory.groups
     return [GroupId(gid) for gid in gids if gid in config or gid not in known]
 
 
 def check_join(wish: GroupSpec, view: View, nodes: Mapping[str, str], *, few_copies: bool) -> None:
-    """Refuse a wish that cannot come true, before anything is done."""
+    """Raise an error if the group cannot join as specified."""
     if len(dict.fromkeys(wish.nodes)) != len(wish.nodes):
         raise ConfigError(f"group {wish.gid}: a node is listed more than once")
     if not 1 <= len(wish.nodes) <= NODES_OF_GROUP_MAX:
@@ -212,7 +223,8 @@ def check_join(wish: GroupSpec, view: View, nodes: Mapping[str, str], *, few_cop
             raise UnknownNode(node, sorted(nodes))
     record = view.directory.groups.get(GroupId(wish.gid))
     if record is not None and not record.members:
-        raise ChangeRefused(Code.UUID_DIFFERS, (wish.gid,))  # it is gone; its gid stays taken
+        # The group no longer exists, but its ID stays reserved.
+        raise ChangeRefused(Code.UUID_DIFFERS, (wish.gid,))
     if record is not None:
         there = [str(member.node) for member in record.members]
         if sorted(there) != sorted(wish.nodes):
@@ -225,7 +237,7 @@ def check_join(wish: GroupSpec, view: View, nodes: Mapping[str, str], *, few_cop
 
 
 def joining(wish: GroupSpec, seen: Seen, nodes: Mapping[str, str]) -> JoiningGroup:
-    """A grown group as the controller is told of it, with the uuid that the group was born with."""
+    """Return the join request for a complete group, with the UUID from its bootstrap."""
     found = leader_of(wish.gid, seen)
     assert found is not None, "a complete group must have a leader"
     members = tuple(
@@ -236,7 +248,7 @@ def joining(wish: GroupSpec, seen: Seen, nodes: Mapping[str, str]) -> JoiningGro
 
 
 def config_with_current_members(view: View) -> ShardConfig:
-    """The newest configuration, its groups on the nodes that hold them now."""
+    """Return the newest configuration with each group's current members."""
     groups = {
         gid: GroupInfo(group.uuid, view.members(gid)) for gid, group in view.config.groups.items()
     }
@@ -244,11 +256,10 @@ def config_with_current_members(view: View) -> ShardConfig:
 
 
 async def wait_for_groups(client: ControllerClient, operator: Operator, *, deadline: float) -> None:
-    """Return once the cluster is whole (`incomplete`). Whatever is asked of any of the operator's
-    nodes next is answered.
+    """Wait until `incomplete` reports nothing, so that each of the operator's nodes can serve.
 
     Raises:
-        Unfinished: not in time; the text says what is missing.
+        Unfinished: The deadline passed. The message lists what is missing.
     """
     loop = asyncio.get_running_loop()
     while True:
@@ -265,13 +276,14 @@ async def wait_for_groups(client: ControllerClient, operator: Operator, *, deadl
 
 
 def incomplete(view: View, seen: Seen, ours: Sequence[str]) -> list[str]:
-    """What keeps a cluster from being whole. Pure.
+    """Return the reasons why the cluster is not fully ready.
 
-    Of the controller's group, and of every group that takes part: it has no leader, its leader has
-    no configuration, it is changing its members, or a voter on one of our nodes does not run or has
-    not heard of that leader. (The leader may be one that was deposed and has yet to notice.) Of
-    each of our nodes: the controller does not know it, or it does not know what the controller
-    does. What other nodes do is not ours to wait for.
+    The controller group or a joined group is not ready if it has no leader, its leader has no
+    configuration, its membership is changing, or a voter on a node in `ours` is not running or does
+    not know that leader. (The leader may have been deposed without having noticed yet.)
+
+    A node in `ours` is not ready if it is not registered or its view is older than the
+    controller's. Other nodes are not waited for.
     """
     missing = []
     for gid in (CONTROLLER, *view.config.groups):
@@ -312,7 +324,7 @@ def _follows(status: NodeStatus | None, gid: int, leader: str) -> bool:
 
 
 def _has_heard(status: NodeStatus | None, view: View) -> bool:
-    """Whether a node knows the view's configuration, and where every other node is."""
+    """Return whether a node knows the view's configuration and the address of every other node."""
     if status is None or status.config_number < view.config.number:
         return False
     known = {(str(node), there.client) for node, there in view.directory.nodes.items()}
@@ -320,10 +332,10 @@ def _has_heard(status: NodeStatus | None, view: View) -> bool:
 
 
 def parse_group(text: str) -> GroupSpec:
-    """`GID=NODE,NODE,...`.
+    """Parse `GID=NODE,NODE,...`.
 
     Raises:
-        ValueError: the rule that the text breaks.
+        ValueError: The text is invalid. The message states the violated rule.
     """
     gid, equals, names = text.partition("=")
     if not equals or not gid.isascii() or not gid.isdigit() or len(gid) > 10:
@@ -340,19 +352,19 @@ def parse_group(text: str) -> GroupSpec:
 
 
 def endpoints_of(addresses: Sequence[str]) -> list[Address]:
-    """Addresses as the controller's client wants them."""
+    """Convert addresses to the type that `ControllerClient` expects."""
     return [Address(address) for address in addresses]
 
 
 Moves = Mapping[tuple[GroupId, GroupId], tuple[ShardId, ...]]
-"""The shards that move, ascending, by their former and next owner (0: nobody)."""
+"""The shards that move, in ascending order, keyed by old and new owner (0 if unassigned)."""
 
 
 def preview_config(view: View, change: Change) -> ShardConfig:
-    """The configuration that a change would lead to; the present one if it is so already.
+    """Return the configuration that a change would produce, or the current one for a no-op.
 
     Raises:
-        ChangeRefused: as the controller would refuse it now.
+        ChangeRefused: The controller would currently reject the change.
     """
     if change in (Join(()), Leave(())):
         return view.config
@@ -365,11 +377,12 @@ def preview_config(view: View, change: Change) -> ShardConfig:
 
 
 def joined(view: View, wishes: Sequence[GroupSpec], *, few_copies: bool = False) -> Join:
-    """The join that these wishes come to: of the groups that do not take part yet. One that does
-    not exist gets a made-up uuid.
+    """Return the `Join` for the groups that have not joined yet, for use in a preview.
+
+    A group that does not exist gets a placeholder UUID.
 
     Raises:
-        ConfigError, UnknownNode, GroupIsElsewhere, TooFewCopies, ChangeRefused: as `join`.
+        ConfigError, UnknownNode, GroupIsElsewhere, TooFewCopies, ChangeRefused: See `join`.
     """
     nodes = {str(node): found.client for node, found in view.directory.nodes.items()}
     groups = []
@@ -386,7 +399,7 @@ def joined(view: View, wishes: Sequence[GroupSpec], *, few_copies: bool = False)
 
 
 def moves(before: ShardConfig, after: ShardConfig) -> Moves:
-    """Which shards change their owner from one configuration to another."""
+    """Return the shards whose owner differs between two configurations."""
     found: dict[tuple[GroupId, GroupId], list[ShardId]] = {}
     for shard, (old, new) in enumerate(zip(before.shards, after.shards, strict=True)):
         if old != new:

@@ -1,4 +1,4 @@
-"""Cordon and uncordon nodes, and refuse nodes that are out of service as targets.
+"""Cordon and uncordon nodes, and reject out-of-service nodes as replica targets.
 
 `shardctrler/node_states.py` stores the states, `drain.py` empties nodes, and
 `shardkv/node/placement_guard.py` enforces the states when commands race.
@@ -68,9 +68,9 @@ def uncordoning(directory: Directory, nodes: Sequence[str]) -> dict[str, NodeSta
 def migrating(directory: Directory, emptied: Iterable[str]) -> dict[str, NodeState]:
     """Return the states that the migration from a release without node states assigns.
 
-    Releases up to 0.3.0 took every node that had lost all its replicas for a drained one. The
-    migration records that once, so that an upgrade does not refill a node that is about to be
-    stopped. After it, nothing is inferred from a node being empty.
+    Releases up to 0.3.0 treated every node that had lost all its replicas as drained. The migration
+    records that once, so that an upgrade does not refill a node that is about to be stopped. After
+    the migration, nothing is inferred from a node being empty.
 
     Args:
         emptied: Running nodes that once held a replica and hold none now.

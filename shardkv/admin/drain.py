@@ -1,8 +1,8 @@
 """Drain nodes: record them as draining, move their replicas away, and record them as drained.
 
-Healing continues a drain whose command has died. The command moves replicas itself as well, so
-that it also works while healing is switched off or runs on a node of an older release.
-`drain_steps.py` decides each step.
+Self-healing continues a drain whose command has died. The command also moves replicas itself, so
+that it works while self-healing is disabled or runs on a node of an older release. `drain_steps.py`
+decides each step.
 """
 
 import asyncio
@@ -51,7 +51,7 @@ class Drain:
 
     Args:
         nodes: The nodes to empty.
-        deadline: In loop seconds.
+        deadline: The deadline on the event loop's clock.
         progress: Called with each step and with what the drain is waiting for.
     """
 
@@ -75,8 +75,10 @@ class Drain:
         self._moves = _MoveLog(self._nodes)
 
     async def outline(self) -> list[str]:
-        """Describe what `run` would do, and change nothing. Raises what `run` does before it
-        starts."""
+        """Describe what `run` would do, without changing anything.
+
+        This raises the same errors as the initial checks of `run`.
+        """
         moves, cluster = await self._plan()
         marks = [
             f"mark {node} as draining"
@@ -154,7 +156,8 @@ class Drain:
         self._reporter.takes(step)
         try:
             return await self._operator.attempt(step, cluster.seen)
-        except MembersRefused as error:  # The leader knows more; the next observation shows what.
+        # The leader has newer state, which the next observation will show.
+        except MembersRefused as error:
             self._reporter.waits(str(error))
             return str(error)
 

@@ -1,7 +1,7 @@
-"""Decide the next step of a drain from the cluster's current state (pure).
+"""Decide the next step of a drain from the cluster's current state, without I/O.
 
-A drain keeps no plan. It chooses each target just before the move begins, and it follows moves
-that healing or another operator has begun, so any number of them can drain nodes at once.
+A drain keeps no plan. It chooses each target just before the move starts, and it follows moves that
+self-healing or another operator has started, so any number of drains can run concurrently.
 """
 
 from collections import Counter
@@ -37,12 +37,15 @@ class Observation(NamedTuple):
     full: Collection[str] = ()
     """Nodes whose free disk space is below the watermark."""
     dead: Collection[str] = ()
-    """Nodes that healing has declared dead. Any other silent node may only be restarting."""
+    """Nodes that the healer has declared dead. Other unresponsive nodes may just be restarting."""
 
 
 class AwaitingReplicas(NamedTuple):
-    """Some learners have no replica yet. The process that added them may be about to create the
-    replicas, so the caller waits before it takes the step."""
+    """A removal of learners that have no replica yet.
+
+    The process that added them may be about to create the replicas, so the caller waits before it
+    takes the step.
+    """
 
     strike: RemoveLearners
 
@@ -130,7 +133,8 @@ def _groups_to_leave(nodes: Sequence[str], cluster: Observation) -> list[int]:
     gids = {gid for node in nodes for gid in groups_on(node, cluster.seen)}
     reported = groups_of(cluster.seen)
     for gid, voters in cluster.recorded.items():
-        # Silence is no evidence. The controller's own voters are not recorded anywhere.
+        # A group that does not respond may still have a member on these nodes. The controller's own
+        # voters are not recorded anywhere.
         may_be_member = not set(voters).isdisjoint(nodes) or (not voters and gid not in reported)
         if may_be_member and leader_of(gid, cluster.seen) is None:
             gids.add(gid)
@@ -163,7 +167,7 @@ def _group_step(
             return Wait(f"{to}, the target for the replica of {title(gid)}, is not responding")
         avoid = {node for node, state in cluster.states.items() if state is not NodeState.ACTIVE}
         step = next_step(MemberChange(gid, (to,), (away,)), seen, avoid)
-    # What is left to refuse, such as too few live voters, can end when a node has restarted.
+    # The remaining rejections, such as too few live voters, can clear when a node restarts.
     return Wait(step.reason) if isinstance(step, Refuse) else step
 
 
@@ -186,7 +190,9 @@ def _last_wait(nodes: Sequence[str], cluster: Observation) -> Wait | Complete:
 def _departure_order(
     nodes: Sequence[str], voters: Sequence[str], leader: str, cluster: Observation
 ) -> list[str]:
-    """Order the voters that must go: silent ones first, to regain redundancy; the leader last."""
+    """Order the departing voters: unresponsive ones first, to regain redundancy; the leader
+    last.
+    """
     departing = [node for node in voters if node in nodes]
     return sorted(departing, key=lambda node: (_is_running(node, cluster), node == leader, node))
 
@@ -199,11 +205,11 @@ def _target(
     cluster: Observation,
     load: Mapping[str, int],
 ) -> str | Refuse:
-    """Choose the node that replaces `away`: the furthest from the voters that stay, and of those
-    the one with the fewest replicas.
+    """Choose the node that replaces `away`.
 
-    The result is a node that is not ready yet if there is no other, or if every other would bring
-    the group's replicas closer together than they are.
+    The best node shares the fewest failure domains with the remaining voters; ties go to the node
+    with the fewest replicas. A node that is not running yet is chosen only if there is no other, or
+    if every other would make the group's spread worse than it is.
     """
     others = [node for node in cluster.seen if node not in voters]
     eligible = [
@@ -251,7 +257,7 @@ def _no_target(
 
 
 def still_draining(nodes: Sequence[str]) -> str:
-    """Tell the operator what happens to nodes whose drain has not finished."""
+    """Return the advice for nodes whose drain has not finished."""
     return (
         f"{named(nodes, 'is', 'are')} still draining: run the command again to wait, or cancel "
         f"with `shardkv ctl uncordon {' '.join(nodes)}`"
@@ -288,7 +294,9 @@ def _is_changing(group: ReplicaStatus) -> bool:
 
 
 def _is_stalled(group: ReplicaStatus, cluster: Observation) -> bool:
-    """Return whether a change waits for a silent node, and so should not hold up other groups."""
+    """Return whether a change is waiting for an unresponsive node and must not block other
+    groups.
+    """
     arriving = [member.node for member in group.learners if member.replica in group.promote]
     return not all(_is_running(node, cluster) for node in arriving)
 

@@ -1,8 +1,8 @@
-"""Acts on a cluster from outside: asks nodes how they are, and carries out the steps by which
-groups grow and replicas move.
+"""Query node status and execute the steps that bootstrap groups and move replicas.
 
-Used by `shardkv up`, `shardkv ctl` and healing. Everything here may be cut off anywhere and begun
-again: `bootstrap` and `replica_moves` read the next step off what is there.
+`shardkv up`, `shardkv ctl` and self-healing use this module. Every operation can be interrupted at
+any point and run again, because `bootstrap` and `replica_moves` derive the next step from the
+observed state.
 """
 
 import asyncio
@@ -50,12 +50,11 @@ from shardkv.util.text import quoted
 log = logging.getLogger("shardkv.operating")
 
 STATUS_SECONDS: Final = 1.0
-"""A node that has not said how it is by then counts as silent."""
+"""The timeout after which a node that has not returned its status counts as unresponsive."""
 STEP_SECONDS: Final = 5.0
 PAUSE_SECONDS: Final = 0.05
 TELL_SECONDS: Final = 1.0
-"""The least time between two lines about what is waited for: a copy's progress
-changes all the time."""
+"""The minimum interval between "waiting" lines, since catch-up progress changes constantly."""
 
 AnyStep = BootstrapStep | MovingStep
 
@@ -63,15 +62,15 @@ Answer = TypeVar("Answer", bound=tuple[object, ...])
 
 
 class MembersRefused(ShardKVError):
-    """A change of members was refused, and this step of it has changed nothing."""
+    """A membership change was rejected, and the rejected step had no effect."""
 
 
 class ChangeAborted(MembersRefused):
-    """Another change of members comes first. Look at what it made, and try again."""
+    """Another membership change takes precedence. Check its result and retry."""
 
 
 class UnknownNode(ShardKVError):
-    """A node that never registered with the controller."""
+    """The node is not registered with the controller."""
 
     def __init__(self, node: str, known: Sequence[str]) -> None:
         super().__init__(
@@ -80,9 +79,12 @@ class UnknownNode(ShardKVError):
 
 
 class ProgressReporter:
-    """Tells what is waited for: each text once, and at most one every `TELL_SECONDS`. The first one
-    comes no sooner either: a new group elects its first leader meanwhile, and a line about that
-    reads like trouble."""
+    """A progress reporter that drops repeated lines and rate-limits "waiting" lines.
+
+    At most one such line is reported every `TELL_SECONDS`. The first one is delayed as well,
+    because a new group is electing its first leader then, and a line about that would look like a
+    failure.
+    """
 
     def __init__(self, progress: Callable[[str], None]) -> None:
         self._progress = progress
@@ -104,12 +106,12 @@ class ProgressReporter:
 
 
 class Operator:
-    """Asks and instructs nodes.
+    """A client for the nodes' admin RPCs.
 
     Args:
-        transport: Of the cluster; its owner closes it.
-        nodes: Node name -> where it takes clients' calls. While a node's name is not known, its
-            address stands for the name.
+        transport: The cluster's transport. The caller closes it.
+        nodes: The client address of each node, by name. If a node's name is not known yet, its
+            address serves as the name.
     """
 
     def __init__(self, transport: Transport, nodes: Mapping[str, str]) -> None:
@@ -123,23 +125,23 @@ class Operator:
         return self._transport
 
     def with_nodes(self, more: Mapping[str, str]) -> "Operator":
-        """An operator that asks these nodes too."""
+        """Return an operator that also queries these nodes."""
         return Operator(self._transport, {**more, **self.nodes})
 
     async def observe(self) -> Seen:
-        """Ask every node how it is."""
+        """Fetch the status of every node."""
         answers = await asyncio.gather(*(self._status(*place) for place in self.nodes.items()))
         self._seen = dict(zip(self.nodes, answers, strict=True))
         return self._seen
 
     async def beats(self) -> dict[str, FullBeat]:
-        """Ask the nodes that answered the last `observe` for their location and free space."""
+        """Fetch the location and free space of the nodes that responded to the last `observe`."""
         names = [name for name, status in self._seen.items() if status is not None]
         answers = await asyncio.gather(*[self._beat(name) for name in names])
         return {name: full for name, full in zip(names, answers, strict=True) if full is not None}
 
     async def dead_nodes(self) -> frozenset[str]:
-        """Return the nodes that were silent at the last `observe` and that healing reports dead."""
+        """Return the nodes that missed the last `observe` and that the healer reports as dead."""
         silent = [name for name, status in self._seen.items() if status is None]
         found = leader_of(CONTROLLER, self._seen)
         if not silent or found is None:
@@ -173,18 +175,18 @@ class Operator:
         progress: Callable[[str], None] = log.info,
         check: Callable[[], Awaitable[None]] | None = None,
     ) -> Seen:
-        """Take every missing step of all wishes, until each is complete.
+        """Execute bootstrap steps until every group has all its voters.
 
         Args:
-            deadline: In loop seconds.
-            progress: Told when something is waited for, once a reason.
+            deadline: The deadline on the event loop's clock.
+            progress: Called once for each new reason to wait.
             check: Called after a step has failed. It raises if retrying is pointless.
 
         Returns:
-            What was seen last, with every wish complete.
+            The last observation, in which every group is complete.
 
         Raises:
-            Unavailable: the deadline passed; the text says what was waited for.
+            Unavailable: The deadline passed. The message says what was still pending.
         """
         telling = ProgressReporter(progress)
         while True:
@@ -214,16 +216,17 @@ class Operator:
         deadline: float,
         progress: Callable[[str], None] = log.info,
     ) -> None:
-        """Take every step that `decide` reads off the cluster, until it says that it is complete.
+        """Execute the steps that `decide` returns until it returns `Complete`.
 
         Args:
-            decide: Pure; such as `replica_moves.next_step` of one change.
-            deadline: In loop seconds.
-            progress: Told each step, and what is waited for.
+            decide: A pure function, such as `replica_moves.next_step` bound to one change.
+            deadline: The deadline on the event loop's clock.
+            progress: Called with each step and each reason to wait.
 
         Raises:
-            MembersRefused: it must not be done; `ChangeAborted` if another change comes first.
-            Unavailable: the deadline passed; the text says what was waited for.
+            MembersRefused: The change was rejected. This is a `ChangeAborted` if another change
+                takes precedence.
+            Unavailable: The deadline passed. The message says what was still pending.
         """
         telling = ProgressReporter(progress)
         trouble = ""
@@ -249,10 +252,10 @@ class Operator:
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def execute_concurrently(self, decide: Callable[[Seen], Sequence[MovingStep]]) -> None:
-        """Look once, and take all steps that follow at the same time.
+        """Observe the cluster once and execute all the resulting steps concurrently.
 
         Raises:
-            MembersRefused: a leader refused one. The others were taken all the same.
+            MembersRefused: A leader rejected a step. The other steps were still executed.
         """
         seen = await self.observe()
         steps = [self.attempt(step, seen) for step in decide(seen)]
@@ -261,13 +264,14 @@ class Operator:
                 raise outcome
 
     async def attempt(self, step: AnyStep, seen: Seen) -> str:
-        """Carry out a step. If it fails, the next look shows what became of it.
+        """Execute one step. If it fails, the next observation shows whether it took effect.
 
         Returns:
-            Why it failed; "" if it did not.
+            The reason for the failure, or "" on success.
 
         Raises:
-            MembersRefused: a leader refused to move replicas: it knows better than what was seen.
+            MembersRefused: The leader, whose state is newer than `seen`, rejected a membership
+                change or leadership transfer.
         """
         try:
             await self._take(step, seen)
@@ -313,8 +317,7 @@ class Operator:
         *,
         learners: bool = False,
     ) -> None:
-        """Have the leader begin a change, and create a blank replica under
-        each id that it gives."""
+        """Start a membership change and create an empty replica for each ID the leader assigns."""
         uuid = self._uuid(gid, seen)
         known = [(node, status) for node in nodes if (status := seen[node]) is not None]
         add = tuple((node, status.peer) for node, status in known)
@@ -352,7 +355,7 @@ class Operator:
 
 
 def _told(step: AnyStep) -> str:
-    """A step as an operator reads it."""
+    """Return a progress line for a step."""
     match step:
         case BeginChange(gid, leader, add, remove):
             parts = [f"add {node}" for node in add]
@@ -368,10 +371,12 @@ def _told(step: AnyStep) -> str:
 
 
 def complete(wishes: Iterable[GroupSpec], seen: Seen) -> bool:
-    """Whether every group has all its voters."""
+    """Return whether every group has all its voters."""
     return all(isinstance(next_step(wish, seen), Complete) for wish in wishes)
 
 
 def is_mismatch(error: RpcError) -> bool:
-    """Whether a node turned us away because it is of another cluster or version."""
+    """Return whether a node rejected the call because its cluster ID or protocol version
+    differs.
+    """
     return isinstance(error, Refused) and "mismatch" in error.message

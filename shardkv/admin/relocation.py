@@ -1,8 +1,8 @@
-"""Replicas and leaderships moved as an operator asks for it, over all the groups that it concerns.
+"""Operator-initiated replica moves and leadership transfers, across all affected groups.
 
-What is asked for is a wish, not a deed: each function looks at what is there and does what is
-missing, so running it again finishes what was cut off, and asking for what is so already changes
-nothing. `replica_moves` decides, `operator` acts.
+Requests are declarative: each method observes the cluster and executes only the missing steps.
+Running one again therefore finishes an interrupted request, and a request that is already satisfied
+changes nothing. `replica_moves` decides the steps and `operator` executes them.
 """
 
 import asyncio
@@ -47,22 +47,22 @@ from shardkv.protocol.admin import ReplicaStatus, Seen, leader_of
 Say = Callable[[str], None]
 
 REPORTED_SECONDS: Final = 5.0
-"""How long leaders may take to tell the controller who their members are."""
+"""How long leaders may take to report their membership to the controller."""
 REPLICATION_FACTOR_SECONDS: Final = 2.0
-"""The least time that the controller has to remember a wish."""
+"""The minimum time that the controller gets to record a replication factor."""
 LOOK_SECONDS: Final = 5.0
-"""How long to look again for a group that no node has reported."""
+"""How long to keep polling for a group that no node has reported."""
 
 
 class Relocation:
-    """What may be moved in one cluster, by what its controller knows of its nodes.
+    """Replica and leadership moves in one cluster, based on the controller's directory.
 
     Args:
-        recorded: The groups that the controller knows of, and the nodes of their voters by its last
-            word. One that never joined is known by its nodes.
-        deadline: Of each call, in loop seconds.
-        progress: Told each step, and what is waited for.
-        wishes: How many copies groups are to have, by the controller's last word.
+        recorded: The voters' nodes for each group, as last reported by the controller. A group that
+            never joined is known only from its nodes.
+        deadline: The deadline for every call, on the event loop's clock.
+        progress: Called with each step and each reason to wait.
+        wishes: The replication factors, as last reported by the controller.
         directory: The controller's directory, for the node states.
     """
 
@@ -95,13 +95,13 @@ class Relocation:
         deadline: float,
         progress: Say,
     ) -> "Relocation":
-        """With every node that is registered now.
+        """Create a `Relocation` for all currently registered nodes.
 
         Args:
-            reaching: Seconds for the controller to answer in.
+            reaching: The timeout for the controller's response, in seconds.
 
         Raises:
-            shardctrler.errors.Unavailable: the controller does not answer.
+            shardctrler.errors.Unavailable: The controller did not respond.
         """
         directory = (await client.newest(timeout=reaching)).directory
         places = {str(node): found.client for node, found in directory.nodes.items()}
@@ -122,13 +122,15 @@ class Relocation:
         )
 
     async def replacements(self, old: str, new: str, gid: int | None = None) -> list[MemberChange]:
-        """What it takes to move every replica of `old`, or that of one group, to `new`: one change
-        a group, the controller first. Groups that have nothing on `old` are left alone. A node
-        that is to take its own place gets new replicas for those that it has lost.
+        """Return the changes that move all replicas of `old`, or that of group `gid`, to `new`.
+
+        There is one change per group that has a replica on `old`, with the controller first. If
+        `old` and `new` are the same node, the changes re-create the replicas that it has lost.
 
         Raises:
-            UnknownNode, MembersRefused: it makes no sense; nothing was changed.
-            Unavailable: nobody tells of a group, so it may have something on `old`; as before.
+            UnknownNode, MembersRefused: The request is invalid. Nothing was changed.
+            Unavailable: No node reported on a group, which may therefore have a replica on `old`.
+                Nothing was changed.
         """
         self._check_known(old, new)
         gids = set(self._recorded)
@@ -140,8 +142,10 @@ class Relocation:
         return [change for change in changes if not isinstance(next_step(change, seen), Complete)]
 
     async def vacated(self, node: str) -> None:
-        """Record that a node was replaced as a whole, so that it is not refilled before the
-        operator stops it. A node that is down stays active, and is a spare if it returns."""
+        """Record that a node was fully replaced, so that it is not refilled before it is stopped.
+
+        A node that is down stays active and becomes a spare if it returns.
+        """
         seen = await self._operator.observe()
         if seen.get(node) is not None and not groups_on(node, seen):
             left = max(
@@ -150,11 +154,10 @@ class Relocation:
             await record_vacated(self._client, node, timeout=left)
 
     async def carry_out(self, changes: Sequence[MemberChange]) -> None:
-        """Make each change so, one after the other. What can be seen to be refused is refused
-        before the first begins.
+        """Apply the changes in order, after validating all of them against the current state.
 
         Raises:
-            UnknownNode, MembersRefused, Unavailable: those before it are done.
+            UnknownNode, MembersRefused, Unavailable: A change failed. Earlier changes stay applied.
         """
         await self.outlined(changes)
         avoid = out_of_service(self._directory)
@@ -179,13 +182,13 @@ class Relocation:
     async def _wish(
         self, gid: int, decide: Callable[[ReplicaStatus, ReplicationFactors], ReplicationFactors]
     ) -> None:
-        """Have the controller wish for what an operator does to a group, or healing would undo it.
+        """Update a group's replication factor so that self-healing does not undo a manual change.
 
         Args:
-            decide: Makes the new wishes, by the group's leader.
+            decide: Computes the new factors from the leader's status and the current factors.
 
         Raises:
-            Unavailable: nobody leads the group, so it is not known what it has.
+            Unavailable: The group has no leader, so its membership is unknown.
         """
         while (found := leader_of(gid, await self._operator.observe())) is None:
             if asyncio.get_running_loop().time() >= self._deadline:
@@ -200,10 +203,11 @@ class Relocation:
         self._progress(f"{title(gid)}: the replication factor is now {self._wishes.of(gid)}")
 
     async def transfer(self, gid: int, node: str) -> None:
-        """Let a node lead a group.
+        """Transfer the leadership of a group to a node.
 
         Raises:
-            UnknownNode, MembersRefused, Unavailable.
+            UnknownNode, MembersRefused: The request is invalid.
+            Unavailable: The deadline passed.
         """
         await self.outline_leader_transfer(gid, node)
         await self._operator.pursue(
@@ -213,10 +217,10 @@ class Relocation:
         )
 
     async def outline_leader_transfer(self, gid: int, node: str) -> list[str]:
-        """What `transfer` would do now, in sentences; nothing is done.
+        """Describe what `transfer` would do, without changing anything.
 
         Raises:
-            UnknownNode, MembersRefused: as `transfer` would.
+            UnknownNode, MembersRefused: `transfer` would raise this error.
         """
         self._check_known(node)
         seen = await self._operator.observe()
@@ -229,10 +233,10 @@ class Relocation:
         return outline_transfer(gid, node, seen)
 
     async def outlined(self, changes: Sequence[MemberChange]) -> list[str]:
-        """What `carry_out` would do now, in sentences; nothing is done.
+        """Describe what `carry_out` would do, without changing anything.
 
         Raises:
-            UnknownNode, MembersRefused: as `carry_out` would.
+            UnknownNode, MembersRefused: `carry_out` would raise this error.
         """
         for change in changes:
             self._check_known(*change.arriving, *change.departing)
@@ -247,13 +251,13 @@ class Relocation:
         return [line for change in changes for line in outline(change, seen)]
 
     async def whole(self) -> tuple[int, ...]:
-        """Return once every node answers and every group has all its voters, caught up.
+        """Wait until every node responds and all voters of every group are running and caught up.
 
         Returns:
-            The groups that no node can leave without them standing still.
+            The groups that would lose their quorum if one of their nodes stopped.
 
         Raises:
-            Unavailable: not in time; the text says what is missing.
+            Unavailable: The deadline passed. The message says what is missing.
         """
         clock, last = asyncio.get_running_loop().time, ""
 
@@ -274,19 +278,20 @@ class Relocation:
                 return fragile_groups(await self._operator.observe())
 
     async def _discover_new_nodes(self) -> None:
-        """While a cluster is founded, its nodes register after the controller's first answer."""
+        """Refresh the node list, because nodes keep registering while a cluster is bootstrapped."""
         try:
             nodes = (await self._client.newest(timeout=REPLICATION_FACTOR_SECONDS)).directory.nodes
         except ControllerUnavailable:
-            return  # that is waited for, too
+            return  # The caller also waits for the controller.
         self._operator = self._operator.with_nodes({str(n): at.client for n, at in nodes.items()})
 
     async def forgotten(self, node: str) -> bool:
-        """Let the cluster forget a node that is gone for good; whether there was one registered.
+        """Unregister a permanently lost node, and return whether it was registered.
 
         Raises:
-            MembersRefused: it answers, or a group has a member there: nothing was changed.
-            shardctrler.errors.ShardCtrlerError: of the controller.
+            MembersRefused: The node responds or is still a member of a group. Nothing was changed.
+            shardctrler.errors.ShardCtrlerError: The controller is unavailable or rejected the
+                request.
         """
         if not await self.check_forgettable(node):
             return False
@@ -295,7 +300,7 @@ class Relocation:
             try:
                 await self._client.forget_node(NodeId(node))
             except ChangeRefused as refused:
-                # The groups have let it go, and have yet to report that.
+                # The groups have removed the node but not yet reported that to the controller.
                 late = asyncio.get_running_loop().time() > until
                 if refused.code is not Code.NODE_IS_MEMBER or late:
                     raise
@@ -304,10 +309,10 @@ class Relocation:
                 return True
 
     async def check_forgettable(self, node: str) -> bool:
-        """Whether there is such a node to forget; nothing is done.
+        """Check that a node can be forgotten, and return whether it is registered.
 
         Raises:
-            MembersRefused: it answers, or a group has a member there.
+            MembersRefused: The node responds or is still a member of a group.
         """
         if node not in self._operator.nodes:
             return False
@@ -334,8 +339,10 @@ class Relocation:
         return True
 
     async def _look_at(self, gids: Collection[int]) -> Seen:
-        """A look in which somebody tells of each of these groups. A node that is only late must not
-        pass for one that has nothing to tell."""
+        """Return an observation in which some node reports on each of these groups.
+
+        This keeps a slow node from being mistaken for one that holds no replicas.
+        """
         until = min(self._deadline, asyncio.get_running_loop().time() + LOOK_SECONDS)
         while True:
             seen = await self._operator.observe()

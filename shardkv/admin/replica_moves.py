@@ -1,18 +1,19 @@
-"""How a group's replicas move from node to node: what is the next missing step? Pure.
+"""Membership changes: decide the next step in moving a group's replicas between nodes.
 
-`shardkv ctl` and healing look at the nodes, ask `next_step`, carry the step out (`operator.py`),
-and look again. Each step is read off what is there. So if somebody is cut off in the middle,
-anybody who wishes for the same change finishes it. If two wish for different changes, one goes
-first, and the other is told so.
+This module performs no I/O. `shardkv ctl` and self-healing observe the nodes, call `next_step`,
+execute the step (`operator.py`) and repeat. Each step is derived from the observed state, so any
+caller that requests the same change can finish an interrupted one. If two callers request different
+changes, one proceeds and the other is rejected as busy.
 
-A replacement is one change of the group's log and not two. What arrives comes in as a learner,
-which counts nowhere, and becomes a voter by itself once it has caught up. In that same joint
-change, what departs leaves. So at no moment does the group have one voter more to lose, or one
-less.
+A replacement is a single membership change. The new replica joins as a learner, which counts toward
+no quorum, and is promoted automatically once it has caught up. The same joint consensus step
+removes the old voter. The group therefore never passes through a configuration with one voter more
+or one voter fewer.
 
-What is refused has had no effect. In particular, no change begins that would leave fewer than a
-majority of the voters alive, *by what is seen now*: a dead voter cannot be told from one that comes
-back, and only an operator's explicit recovery may guess.
+A rejected change has no effect. In particular, no change starts if it would leave less than a
+quorum of the voters alive *according to the current observation*. A dead voter cannot be
+distinguished from one that will return, and only an operator's explicit recovery may make that
+guess.
 """
 
 from collections.abc import Collection, Sequence
@@ -26,21 +27,23 @@ from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus, Seen
 from shardkv.util.text import named
 
 LAG_ENTRIES_MAX: Final = 1_000
-"""A replica that lacks no more than so many committed entries counts as caught up. It gets there in
-moments, and under load nodes never speak of one instant."""
+"""The number of committed entries that a replica may lack and still count as caught up.
+
+Such a replica catches up within moments, and under load the nodes' statuses never describe the same
+instant.
+"""
 
 
 class MemberChange(NamedTuple):
-    """A wish for one group. If nodes arrive and depart, the ones take the places of the others, all
-    at once.
+    """A desired membership change for one group.
 
-    A node that is in both lists has lost the data of its voter: a new voter takes the place of that
-    one, on the same node.
+    Arriving nodes replace departing nodes in a single step. A node in both lists has lost its
+    voter's data, and gets a new voter in its place.
 
     Args:
-        arriving: Nodes that shall hold a voter.
-        departing: Nodes that shall hold no replica, or not the one that they lost.
-        few_copies: Whether the group may be left with fewer voters than there are nodes for.
+        arriving: The nodes that must hold a voter.
+        departing: The nodes whose replica, running or lost, must be removed from the group.
+        few_copies: Whether the group may be left with fewer voters than the nodes allow.
     """
 
     gid: int
@@ -50,27 +53,31 @@ class MemberChange(NamedTuple):
 
 
 class BeginChange(NamedTuple):
-    """Have the leader begin the change, and create a blank replica on each node of `add`, under the
-    id that the leader gives it. The rest goes by itself, through the group's log."""
+    """A step that starts the change on the leader and creates an empty replica on each `add` node.
+
+    The leader assigns the replica IDs. The rest proceeds automatically through the group's log.
+    """
 
     gid: int
     leader: str
     add: tuple[str, ...]
-    remove: tuple[int, ...]  # replica ids
+    remove: tuple[int, ...]  # replica IDs
 
 
 class MoveLeader(NamedTuple):
-    """Have the leader hand its leadership to a voter."""
+    """A step that transfers leadership to a voter."""
 
     gid: int
     leader: str
     to: str
-    replica: int  # of `to`
+    replica: int  # the replica ID on `to`
 
 
 class Refuse(NamedTuple):
-    """The wish must not be carried out as things are; nothing was done. `busy`: another
-    change comes first."""
+    """A rejection of the change in the current state. Nothing was changed.
+
+    `busy` is true if another change takes precedence.
+    """
 
     reason: str
     busy: bool = False
@@ -80,12 +87,12 @@ ReplicaMoveStep: TypeAlias = BeginChange | MoveLeader | RemoveLearners | Wait | 
 
 
 def next_step(change: MemberChange, seen: Seen, avoid: Collection[str] = ()) -> ReplicaMoveStep:
-    """What to do next for one change.
+    """Return the next step for one change.
 
     Args:
-        seen: Every registered node, and what it said of itself (None: it did not answer).
-        avoid: Nodes that are out of service. A departing leader hands over to one of them only if
-            no other voter is alive.
+        seen: The status of every registered node, or None for a node that did not respond.
+        avoid: Nodes that are out of service. A departing leader transfers leadership to one of them
+            only if no other voter is alive.
     """
     found = leader_of(change.gid, seen)
     if found is None:
@@ -102,7 +109,7 @@ def next_step(change: MemberChange, seen: Seen, avoid: Collection[str] = ()) -> 
         return refusal
     missing, leaving = _missing(change, group, seen), _leaving(change, group, seen)
     idle = [m.replica for m in group.learners if m.node in (*change.arriving, *change.departing)]
-    if idle:  # learners that nobody promotes: they come in anew, or not at all
+    if idle:  # These learners will never be promoted. Remove them; arriving nodes are added again.
         return RemoveLearners(change.gid, leader, tuple(idle))
     if not missing and not leaving:
         return Complete()
@@ -123,7 +130,7 @@ def next_step(change: MemberChange, seen: Seen, avoid: Collection[str] = ()) -> 
 
 
 def next_transfer(gid: int, node: str, seen: Seen) -> ReplicaMoveStep:
-    """What to do next so that `node` leads the group."""
+    """Return the next step toward making `node` the group's leader."""
     found = leader_of(gid, seen)
     if found is None:
         return _without_leader(gid, seen)
@@ -143,7 +150,7 @@ def next_transfer(gid: int, node: str, seen: Seen) -> ReplicaMoveStep:
 
 
 def outline_transfer(gid: int, node: str, seen: Seen) -> list[str]:
-    """What will be done so that `node` leads the group, in sentences; for `--dry-run`."""
+    """Describe the steps of a leadership transfer for `--dry-run`."""
     match next_transfer(gid, node, seen):
         case MoveLeader(_, leader, to, _):
             return [f"{title(gid)}: transfer leadership from {leader} to {to}"]
@@ -155,8 +162,10 @@ def outline_transfer(gid: int, node: str, seen: Seen) -> list[str]:
 
 
 def next_wait(seen: Seen) -> ReplicaMoveStep:
-    """What keeps the cluster from being whole; `Complete` if nothing does. Then any one
-    node may be stopped."""
+    """Return what keeps the cluster from being fully healthy, or `Complete` if nothing does.
+
+    After `Complete`, any single node may be stopped.
+    """
     silent = [node for node, status in seen.items() if status is None or status.state != "running"]
     if silent:
         return Wait(named(silent, "is not responding", "are not responding"))
@@ -177,15 +186,16 @@ def next_wait(seen: Seen) -> ReplicaMoveStep:
 
 
 def fragile_groups(seen: Seen) -> tuple[int, ...]:
-    """The groups of one or two voters: they stand still while one node is away,
-    however whole they are."""
+    """Return the groups with one or two voters, which lose their quorum when one node is down."""
     led = ((gid, leader_of(gid, seen)) for gid in groups_of(seen))
     return tuple(gid for gid, found in led if found is not None and len(found[1].voters) < COPIES)
 
 
 def groups_on(node: str, seen: Seen) -> tuple[int, ...]:
-    """The groups that count a replica on a node, or fill one there; the controller first. Their
-    leaders say so; of a group without a leader, any replica that answers."""
+    """Return the groups that have a voter or learner on a node, with the controller first.
+
+    Membership comes from each group's leader or, if there is none, from any replica that responded.
+    """
     found = []
     for gid in groups_of(seen):
         leads = leader_of(gid, seen)
@@ -196,24 +206,23 @@ def groups_on(node: str, seen: Seen) -> tuple[int, ...]:
 
 
 def groups_of(seen: Seen) -> tuple[int, ...]:
-    """Every group of which a node that answered holds a replica, ascending. Replicas of former
-    groups do not count."""
+    """Return the sorted IDs of the groups on the responding nodes, ignoring superseded replicas."""
     replicas = [r for status in seen.values() if status is not None for r in status.replicas]
     return tuple(sorted({replica.gid for replica in replicas if not replica.superseded}))
 
 
 def check_quorum_risk(voters: Sequence[MemberStatus], group: ReplicaStatus, seen: Seen) -> str:
-    """Why a group must not be left with these voters now; "" if it may be.
+    """Return why these voters would not form a live quorum, or "" if they would.
 
     Args:
-        voters: Those that stay.
-        group: Its leader's replica.
+        voters: The voters that remain.
+        group: The status of the leader's replica.
     """
     return quorum_risk(len(voters), sum(_lives(member, group, seen) for member in voters))
 
 
 def quorum_risk(voters: int, alive: int) -> str:
-    """Why a group must not be left with so many voters, so many of them alive; "" if it may be."""
+    """Return why `alive` out of `voters` is not a quorum, or "" if it is."""
     needed = voters // 2 + 1
     return (
         ""
@@ -224,7 +233,7 @@ def quorum_risk(voters: int, alive: int) -> str:
 
 
 def title(gid: int) -> str:
-    """A group as it is called in sentences."""
+    """Return the name of a group for use in messages."""
     return "the controller (group 0)" if gid == CONTROLLER else f"group {gid}"
 
 
@@ -237,8 +246,10 @@ def _without_leader(gid: int, seen: Seen) -> ReplicaMoveStep:
 def _under_way(
     change: MemberChange, leader: str, group: ReplicaStatus, seen: Seen
 ) -> ReplicaMoveStep:
-    """What is next while a change waits for its learners: if it is the one wished for it goes on,
-    else it comes first."""
+    """Return the next step while a membership change is waiting for its learners.
+
+    The pending change continues if it is the requested one, and takes precedence otherwise.
+    """
     filling = [member for member in group.learners if member.replica in group.promote]
     arriving = {member.node for member in filling}
     departing = {member.node for member in group.voters if member.replica in group.leaving}
@@ -246,11 +257,12 @@ def _under_way(
     if not change.arriving and arriving and arriving <= set(change.departing):
         return RemoveLearners(
             change.gid, leader, tuple(member.replica for member in filling)
-        )  # given up
+        )  # The request cancels the pending change.
     renewed = set(change.arriving) & set(change.departing)
     wished = set(change.arriving) - (voters - renewed)
     ours = arriving == wished and departing == set(change.departing) & voters
-    if not departing and not change.departing and wished < arriving:  # healing adds several
+    # Self-healing adds several at once.
+    if not departing and not change.departing and wished < arriving:
         filling, ours = [member for member in filling if member.node in wished], True
     if not ours:
         parts = [f"adding {node}" for node in sorted(arriving)]
@@ -262,13 +274,14 @@ def _under_way(
         )
     orphans = tuple(member.replica for member in filling if _is_orphan(member, group, seen))
     if orphans:
-        # Never filled again: it might have promised something in a life that was lost.
+        # Never create these replicas again: before losing its data, one may have acknowledged
+        # entries.
         return RemoveLearners(change.gid, leader, orphans)
     return Wait("; ".join(_progress(member, group, seen) for member in filling))
 
 
 def _impossible(change: MemberChange, group: ReplicaStatus, seen: Seen) -> Refuse | None:
-    """Why the change must not begin; None if nothing forbids it."""
+    """Return why the change must not start, or None if it may."""
     voters = {member.node for member in group.voters}
     there = voters | {member.node for member in group.learners}
     for node in (*change.arriving, *change.departing):
@@ -296,7 +309,7 @@ def _impossible(change: MemberChange, group: ReplicaStatus, seen: Seen) -> Refus
             f"{title(change.gid)} would have {count} replicas, but the limit is {VOTERS_MAX}"
         )
     alive = sum(_lives(member, group, seen) for member in staying)
-    reason = quorum_risk(count, alive + len(missing))  # newcomers have caught up before they count
+    reason = quorum_risk(count, alive + len(missing))  # New voters catch up before they count.
     if reason:
         dead = [member.node for member in staying if not _lives(member, group, seen)]
         return Refuse(f"{title(change.gid)}: {reason}; bring {', '.join(dead)} back first")
@@ -310,7 +323,7 @@ def _impossible(change: MemberChange, group: ReplicaStatus, seen: Seen) -> Refus
 
 
 def _missing(change: MemberChange, group: ReplicaStatus, seen: Seen) -> tuple[str, ...]:
-    """Nodes that shall hold a voter and hold none, or one that they have lost."""
+    """Return the arriving nodes that have no voter or have lost its data."""
     voters = {member.node: member for member in group.voters}
     return tuple(
         node
@@ -321,7 +334,7 @@ def _missing(change: MemberChange, group: ReplicaStatus, seen: Seen) -> tuple[st
 
 
 def _leaving(change: MemberChange, group: ReplicaStatus, seen: Seen) -> tuple[MemberStatus, ...]:
-    """Voters that shall go. If a node shall hold a voter as well, only the one that it lost."""
+    """Return the voters to remove. A node that is also arriving counts only if it lost its data."""
     return tuple(
         member
         for member in group.voters
@@ -331,7 +344,7 @@ def _leaving(change: MemberChange, group: ReplicaStatus, seen: Seen) -> tuple[Me
 
 
 def _lives(member: MemberStatus, group: ReplicaStatus, seen: Seen) -> bool:
-    """Whether a member's replica runs, and still holds what it has promised."""
+    """Return whether a member's replica is running and still has everything it acknowledged."""
     replica = _held(member.node, group.gid, seen)
     return (
         replica is not None
@@ -352,8 +365,7 @@ def _held(node: str, gid: int, seen: Seen) -> ReplicaStatus | None:
 
 
 def _is_orphan(member: MemberStatus, group: ReplicaStatus, seen: Seen) -> bool:
-    """Whether a member's node answers and does not hold the member's replica: it was never
-    created, or is lost."""
+    """Return whether a member's node responds but never created the replica or has lost it."""
     if seen.get(member.node) is None:
         return False
     held = _held(member.node, group.gid, seen)
@@ -373,7 +385,7 @@ def _progress(member: MemberStatus, group: ReplicaStatus, seen: Seen) -> str:
 
 
 def _not_ready(node: str, group: ReplicaStatus, seen: Seen) -> str:
-    """Why a node cannot take a replica in now; "" if it can."""
+    """Return why a node cannot accept a replica now, or "" if it can."""
     status: NodeStatus | None = seen.get(node)
     if status is None or status.state != "running":
         return f"{node} is not responding"
@@ -388,7 +400,7 @@ def _holds_former(node: str, group: ReplicaStatus, seen: Seen) -> bool:
 
 
 def _heir(staying: Sequence[MemberStatus], group: ReplicaStatus, seen: Seen) -> MemberStatus | None:
-    """The living voter among those that stay that has applied most; of equals the first by name."""
+    """Return the live remaining voter with the highest applied index, breaking ties by name."""
     best: tuple[int, MemberStatus] | None = None
     for member in sorted(staying, key=lambda member: member.node):
         if _lives(member, group, seen):
@@ -403,11 +415,11 @@ def _named(members: Sequence[MemberStatus]) -> str:
     return ", ".join(sorted(member.node for member in members))
 
 
-# What is told beforehand, for `--dry-run`
+# Previews for `--dry-run`
 
 
 def outline(change: MemberChange, seen: Seen) -> list[str]:
-    """What will be done for a change, in sentences, if all goes well; for `--dry-run`."""
+    """Describe the steps of a change for `--dry-run`, assuming that each succeeds."""
     found = leader_of(change.gid, seen)
     step = next_step(change, seen)
     name = title(change.gid)

@@ -1,9 +1,10 @@
-"""How far apart the copies of a group are, and which nodes are further apart (pure).
+"""Replica placement across failure domains. This module performs no I/O.
 
-A node's place goes from general to particular: what its `location` says, `eu/zone-a/host-7` say,
-and then its machine, which it tells by itself. Two nodes are the closer the more of that they
-share. The fewest pairs of copies are to share a region, then a zone of it, and so on: a zone fails
-less often than a host, but takes more with it.
+A node's *place* is its path of failure domains, from widest to narrowest: the components of its
+`location` setting, such as `eu/zone-a/host-7`, followed by its automatically detected machine. The
+longer the common prefix of two places, the closer the nodes are. Placement first minimizes the
+pairs of replicas that share a region, then those that share a zone, and so on, because a zone fails
+less often than a host but takes more nodes with it.
 """
 
 from collections import Counter
@@ -12,25 +13,28 @@ from itertools import combinations
 from typing import Final, TypeAlias
 
 Place: TypeAlias = tuple[str, ...]
-"""From general to particular; () where nothing is known."""
+"""A node's failure domains from widest to narrowest, or () if unknown."""
 DEPTH_MAX: Final = 8
 _PAIRS: Final = 64
-"""More than a group has: so many pairs that share only a zone weigh less than one that shares
-nothing but its region more."""
+"""The weight ratio between adjacent levels of the hierarchy.
+
+It exceeds the number of pairs in any group, so one more pair that shares a region outweighs any
+number of additional pairs that share a zone.
+"""
 
 
 def place(location: str, machine: str) -> Place:
-    """The place of a node.
+    """Return the place of a node.
 
     Args:
-        machine: "" if it cannot tell.
+        machine: The machine ID, or "" if unknown.
     """
     parts = (*filter(None, location.split("/")), *filter(None, [machine]))
     return parts[-DEPTH_MAX:]
 
 
 def common_depth(one: Place, other: Place) -> int:
-    """How many parts two places have in common, from the most general on."""
+    """Return the length of the common prefix of two places."""
     for depth, (here, there) in enumerate(zip(one, other, strict=False)):
         if here != there:
             return depth
@@ -40,29 +44,32 @@ def common_depth(one: Place, other: Place) -> int:
 _WEIGHTS: Final = tuple(
     sum(_PAIRS ** (DEPTH_MAX - 1 - at) for at in range(depth)) for depth in range(DEPTH_MAX + 1)
 )
-"""Of a pair, by how many parts it shares."""
+"""The weight of a pair of replicas, indexed by their common depth."""
 
 
 def added_closeness(one: Place, others: Iterable[Place]) -> int:
-    """What one more copy adds to `closeness`."""
+    """Return how much a replica at `one` would add to the `closeness` of `others`."""
     return sum([_WEIGHTS[common_depth(one, other)] for other in others])
 
 
 def closeness(places: Iterable[Place]) -> int:
-    """The smaller, the better: 0 where no two places have anything in common."""
+    """Return a score for shared failure domains. Lower is better, and 0 means none is shared."""
     return sum([_WEIGHTS[common_depth(one, other)] for one, other in combinations(places, 2)])
 
 
 def fatal_failure_domain(places: Sequence[Place], depth: int) -> Place:
-    """The place of so many parts whose loss takes a majority with it; () if there is none."""
+    """Return the failure domain at `depth` whose loss would break the quorum, or () if none."""
     within = Counter([place[:depth] for place in places if len(place) >= depth])
     place, lost = max(within.items(), key=lambda found: found[1], default=((), 0))
     return place if 2 * (len(places) - lost) <= len(places) else ()
 
 
 def avoidable_failure_domain(places: Sequence[Place], best: Sequence[Place]) -> Place:
-    """The widest place whose loss would stop a group, though none of that width would if its copies
-    were at `best`; () if there is none."""
+    """Return the widest failure domain that is an avoidable single point of failure, or ().
+
+    Losing that domain would break the group's quorum, whereas with replicas at `best` no domain of
+    the same depth could.
+    """
     for depth in range(1, DEPTH_MAX + 1):
         if (lost := fatal_failure_domain(places, depth)) and not fatal_failure_domain(best, depth):
             return lost
@@ -72,13 +79,13 @@ def avoidable_failure_domain(places: Sequence[Place], best: Sequence[Place]) -> 
 def pick_spread_nodes(
     nodes: Mapping[str, Place], count: int, beside: Sequence[Place] = ()
 ) -> tuple[str, ...]:
-    """Nodes that are as far apart as can be; fewer if there are not so many.
+    """Choose up to `count` nodes that share as few failure domains as possible.
 
-    One after the other is chosen. Of several that are as far from those before, it is one of where
-    most are left: so also the last sets that are made of some nodes are apart.
+    Nodes are chosen greedily. Among equally distant nodes, the one from the most populated domain
+    wins, so that the last sets picked from a pool of nodes are also well spread.
 
     Args:
-        beside: Where others are that belong to them.
+        beside: The places of the group's existing members.
     """
     chosen: list[str] = []
     left, there = dict(nodes), list(beside)
@@ -97,5 +104,5 @@ def pick_spread_nodes(
 
 
 def _around(place: Place) -> list[Place]:
-    """The region of a place, its zone, and so on."""
+    """Return the failure domains that contain a place: its region, its zone, and so on."""
     return [place[: depth + 1] for depth in range(len(place))]

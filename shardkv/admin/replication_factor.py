@@ -1,17 +1,17 @@
-"""How many copies a cluster was told to have: where that is said, and what is missing. Mostly pure.
+"""Replication factors: where they come from, and which groups fall short of them.
 
-The controller remembers the number (`shardctrler/replication_factor.py`) and healing makes the
-copies (`healing/planner.py`). The number comes from whoever decides about copies:
+The controller stores the factors (`shardctrler/replication_factor.py`), and self-healing adds the
+missing replicas (`healing/planner.py`). A factor is set by:
 
-- whoever founds the cluster, by `--replicas`. A cluster that an older version founded is told when
-  it is started again, by the same settings;
-- `shardkv ctl copies`;
-- `remove-replica`, and `join --few-copies`: healing must not undo what an operator asked for. So
-  the wish for that group is lowered *before* its copies are fewer. Cut off in between, a group has
-  a copy more than it was wished to have, which harms nobody.
+- `--replicas` at bootstrap. A cluster bootstrapped by an older version records it from the same
+  settings when it is restarted.
+- `shardkv ctl copies`.
+- `remove-replica` and `join --few-copies`. Self-healing must not undo these commands, so they lower
+  the group's factor *before* it has fewer replicas. If a command is interrupted in between, the
+  group has one replica more than its factor, which is harmless.
 
-Where nobody has decided, as where an embedded store became a node and others joined it, a cluster
-that grows by itself is to have three copies (`desired_replication`).
+If no factor was set, as when an embedded store became a node and others joined it, a cluster with
+automatic scale-out uses 3 (`desired_replication`).
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -34,8 +34,10 @@ from shardkv.util.text import named
 
 
 def desired_replication(directory: Directory) -> ReplicationFactors:
-    """How many copies groups are to have: what somebody said, or else what growth makes of it. One
-    node alone is what somebody wanted who began so: nothing is missing there."""
+    """Return the configured replication factors, or the default for automatic scale-out.
+
+    The default does not apply to a single-node cluster, which is assumed to be intentional.
+    """
     said = replication_factors_in(directory)
     unsaid = not said.every and auto_grow_enabled(directory) and len(directory.nodes) > 1
     return said._replace(every=COPIES) if unsaid else said
@@ -44,12 +46,12 @@ def desired_replication(directory: Directory) -> ReplicationFactors:
 def under_replication_warnings(
     view: View | None, statuses: Iterable[NodeStatus]
 ) -> tuple[str, ...]:
-    """A sentence for each group that has fewer copies than it was wished to have.
+    """Return a warning for each group that has fewer replicas than its replication factor.
 
     Args:
-        view: The newest that is known; None: none is.
-        statuses: Of nodes. Where none holds the controller, nothing is said of that: no directory
-            says where it is.
+        view: The newest known view, or None if there is none.
+        statuses: Node statuses. The controller group is checked only if one of these nodes holds
+            it, because the directory does not record its members.
     """
     if view is None:
         return ()
@@ -57,7 +59,7 @@ def under_replication_warnings(
     copies = {int(gid): len(view.members(gid)) for gid in view.config.groups}
     held = [replica for status in statuses for replica in status.replicas if not replica.superseded]
     for replica in sorted(held, key=lambda replica: replica.membership_at):
-        if replica.gid in (CONTROLLER, *copies):  # the directory hears of it a moment later
+        if replica.gid in (CONTROLLER, *copies):  # The directory lags slightly behind the replicas.
             copies[replica.gid] = len(replica.voters)
     copies = dict(sorted(copies.items()))
     found = (
@@ -68,7 +70,7 @@ def under_replication_warnings(
 
 
 def spare_node_advice(view: View | None, statuses: Sequence[NodeStatus]) -> str:
-    """What to do with nodes that hold nothing and that no group lacks; "" if there are none.
+    """Return advice for empty nodes that no group needs, or "" if there are none.
 
     Nodes that are out of service are not spares.
     """
@@ -95,15 +97,15 @@ def spare_node_advice(view: View | None, statuses: Sequence[NodeStatus]) -> str:
 
 
 def initial_replication(copies: Mapping[int, int], asked: int, founders: int) -> ReplicationFactors:
-    """What a cluster was wished to have that was founded by a version which did not remember it.
+    """Infer the replication factors of a cluster whose bootstrap did not record them.
 
     Args:
-        copies: Of the controller and each group, as they are now.
-        asked: By `--replicas`, or its default.
-        founders: The nodes that the cluster was founded with.
+        copies: The current voter count of the controller and of each group.
+        asked: The value of `--replicas`, or its default.
+        founders: The number of nodes at bootstrap.
     """
-    # With that many nodes a group got as many copies as were asked for. If it has fewer, then an
-    # operator took them away, or insisted on few.
+    # Each group started with this many replicas. If it has fewer now, an operator removed some or
+    # explicitly requested fewer.
     given = min(asked, founders)
     return ReplicationFactors(asked, {gid: count for gid, count in copies.items() if count < given})
 
@@ -111,14 +113,14 @@ def initial_replication(copies: Mapping[int, int], asked: int, founders: int) ->
 async def record_initial_replication(
     client: ControllerClient, operator: Operator, *, asked: int, founders: int, timeout: float
 ) -> bool:
-    """Have the controller remember how many copies the cluster was founded to have, if nobody has
-    told it a number yet.
+    """Record the bootstrap replication factor in the controller, unless one is already set.
 
     Returns:
-        Whether it knows one now. If not, a group has no leader or is changing: try again later.
+        Whether a factor is now recorded. If False, a group has no leader or is changing its
+        membership, and the caller should retry later.
 
     Raises:
-        shardctrler.errors.ShardCtrlerError: the controller does not answer, or refuses.
+        shardctrler.errors.ShardCtrlerError: The controller is unavailable or rejected the request.
     """
     view = await client.newest(timeout=timeout)
     if replication_factors_in(view.directory).every:
@@ -137,7 +139,7 @@ async def record_initial_replication(
 
 
 def voter_counts(gids: Iterable[int], seen: Seen) -> dict[int, int] | None:
-    """How many voters each group has; None while one has no leader or is changing."""
+    """Return each group's voter count, or None if a group is leaderless or changing membership."""
     copies = {}
     for gid in gids:
         found = leader_of(gid, seen)
@@ -150,7 +152,9 @@ def voter_counts(gids: Iterable[int], seen: Seen) -> dict[int, int] | None:
 def factors_before_change(
     change: MemberChange, group: ReplicaStatus, wishes: ReplicationFactors
 ) -> ReplicationFactors:
-    """The wishes with which healing leaves alone what a change takes away."""
+    """Return factors under which self-healing will not restore the replicas that a change
+    removes.
+    """
     members = {member.node for member in group.voters}
     members |= {member.node for member in group.learners if member.replica in group.promote}
     if change.arriving or not members & set(change.departing):
@@ -160,8 +164,11 @@ def factors_before_change(
 
 
 def factors_after_change(gid: int, copies: int, wishes: ReplicationFactors) -> ReplicationFactors:
-    """The wishes once a group was given copies: no fewer than it has, and its own number is
-    forgotten when it has what all are to have."""
+    """Return the factors after replicas were added to a group.
+
+    A per-group override is raised to the new replica count, and is dropped once that count reaches
+    the cluster-wide factor.
+    """
     if not 0 < wishes.own.get(gid, 0) < copies:
         return wishes
     if copies < wishes.every:

@@ -1,7 +1,6 @@
-"""Decide whether Kubernetes may resize and update a StatefulSet of nodes. Pure.
+"""Decide whether Kubernetes may resize and update a StatefulSet of nodes, without I/O.
 
 Kubernetes deletes all surplus pods at once, so none of them may hold a replica or a hinted write.
-
 It then updates the other pods from the highest ordinal down, and stops a pod only when all higher
 pods are ready. Pods above the highest responding pod are therefore not waited for: whether the
 rollout creates them or replaces broken ones, it stops no running pod until they are ready. Any
@@ -38,10 +37,10 @@ class StatefulSet(NamedTuple):
 
 
 class Observation(NamedTuple):
-    """One round of questions to the nodes."""
+    """The result of querying all nodes once."""
 
     seen: Seen
-    """Has an entry for each node that responded, is registered, or is a member of a group."""
+    """The status of each node that responded, is registered, or is a member of a group."""
     directory: Directory | None
     """The controller's newest directory that any node has; None if no node has one."""
     hinted: Mapping[str, int]
@@ -49,7 +48,7 @@ class Observation(NamedTuple):
 
 
 def check_removal(target: StatefulSet, found: Observation) -> Refuse | None:
-    """Refuse a rollout that leaves a replica or a hinted write without a pod."""
+    """Reject a rollout that would leave a replica or a hinted write without a pod."""
     removed = target.removed(found.seen)
     held = {node: what for node in removed if (what := _held_by(node, found))}
     if not held:

@@ -1,13 +1,15 @@
-"""What an operator does to the table of users.
+"""User administration: edits to the user table.
 
-An *edit* makes a table of a table (pure). `UserAdmin.change` reads the newest table, edits it, and
-replaces it if nobody else was faster; else it edits the newer one. So no change undoes another.
+An *edit* is a pure function from one table to another. `UserAdmin.change` reads the newest table,
+applies the edit and writes the result with a compare-and-swap. On a conflict it applies the edit to
+the newer table, so no change overwrites another.
 
-**The first table needs every node.** A controller of an older version stops at a command that it
-does not know. And once there is a table, nodes let in only those that prove to be nodes: one that
-cannot would be parted from the others. So each registered node has to answer `access.version`, and
-each must know every other one, by a certificate that it asks for or by the same secret. The same is
-asked before an open cluster is protected, since a node that does not hear of it stays open.
+**Creating the first table requires every node.** A controller replica of an older version stops at
+a command that it does not know. Also, once a table exists, nodes accept only authenticated peers,
+so a node that cannot authenticate would be partitioned from the others. Every registered node must
+therefore respond to `access.version`, and all nodes must be able to authenticate each other, either
+by requested client certificates or by a shared secret. The same check runs before authentication is
+enabled on an open cluster, because a node that misses the change would stay open.
 """
 
 import asyncio
@@ -47,16 +49,16 @@ from shardkv.protocol.access import AccessStatus, ConnectedClients
 from shardkv.util.text import quoted
 
 NODES_SECONDS: Final = 5.0
-"""How long a change waits for all nodes: to answer before it, and to have it afterwards."""
+"""How long a change waits for all nodes to respond beforehand, and to receive it afterward."""
 LOOK_SECONDS: Final = 0.05
 RACES_MAX: Final = 100
 
 Edit: TypeAlias = Callable[[UserTable], UserTable]
-"""Raises InvalidArgument: it does not fit this table. It may be called more than once."""
+"""A table edit. It may be called more than once, and raises `InvalidArgument` if not applicable."""
 
 
 class UserPermissions(NamedTuple):
-    """What a user may do. `ALL` is the prefix of every key."""
+    """A user's permissions. The prefix `ALL` matches every key."""
 
     operates: bool = False
     reads: tuple[bytes, ...] = ()
@@ -77,7 +79,7 @@ def with_new_user(
     rights: UserPermissions = NO_PERMISSIONS,
     certificates: Iterable[str] = (),
 ) -> UserTable:
-    """With a new user, who has no secret yet."""
+    """Return the table with a new user, who has no secret yet."""
     if table.user(tokens.check_name(name)) is not None:
         raise InvalidArgument(
             f"user {name} already exists; use `shardkv user set` to change its permissions"
@@ -97,7 +99,7 @@ def with_user_removed(table: UserTable, name: str) -> UserTable:
 
 
 def with_permissions(table: UserTable, name: str, rights: UserPermissions) -> UserTable:
-    """With these rights for a user, instead of the former ones."""
+    """Return the table with a user's permissions replaced."""
     reads, writes = (tuple(dict.fromkeys(some)) for some in (rights.reads, rights.writes))
     if (most := max(len(reads), len(writes))) > PREFIXES_MAX:
         raise InvalidArgument(
@@ -111,7 +113,7 @@ def with_permissions(table: UserTable, name: str, rights: UserPermissions) -> Us
 
 
 def with_certificates(table: UserTable, name: str, certificates: Iterable[str]) -> UserTable:
-    """With these names in certificates for a user, instead of the former ones."""
+    """Return the table with a user's certificate names replaced."""
     names = tuple(dict.fromkeys(certificates))
     if len(names) > CERTIFICATE_NAMES_MAX:
         raise InvalidArgument(
@@ -121,13 +123,13 @@ def with_certificates(table: UserTable, name: str, certificates: Iterable[str]) 
 
 
 def with_token(table: UserTable, token: Credential) -> UserTable:
-    """With one more token for its user. Those before it go on."""
+    """Return the table with a token added for its user. Existing tokens remain valid."""
     user = require_user(table, token.name)
     return _with_secrets(table, user, (*user.secrets, _stored(SecretKind.TOKEN, token)))
 
 
 def without_old_tokens(table: UserTable, name: str, *, keep: int = 1) -> UserTable:
-    """Without a user's tokens, but for the `keep` newest."""
+    """Return the table with all but the `keep` newest tokens of a user removed."""
     user = require_user(table, name)
     held = [secret for secret in user.secrets if secret.kind is SecretKind.TOKEN]
     old = held[: max(0, len(held) - keep)]
@@ -135,7 +137,7 @@ def without_old_tokens(table: UserTable, name: str, *, keep: int = 1) -> UserTab
 
 
 def with_password(table: UserTable, name: str, password: str | None) -> UserTable:
-    """With this password for a user, instead of the former one; None: without any."""
+    """Return the table with a user's password replaced, or removed if `password` is None."""
     user = require_user(table, name)
     kept = [secret for secret in user.secrets if secret.kind is not SecretKind.PASSWORD]
     if password is not None:
@@ -165,19 +167,19 @@ def _with_secrets(table: UserTable, user: User, held: Iterable[StoredSecret]) ->
     return table.with_user(user)
 
 
-# What the nodes must be able to do
+# Node compatibility checks
 
 Said: TypeAlias = AccessStatus | RpcError
 Answers: TypeAlias = Mapping[str, Said]
-"""What each registered node says to `access.version`, by its name."""
+"""Each registered node's response to `access.version`, by node name."""
 
 
 def check_nodes(answers: Answers, table: UserTable) -> None:
-    """Refuse a table that these nodes could not live with; see the module's text. Pure.
+    """Check that the nodes can operate with this table; see the module docstring.
 
     Raises:
-        InvalidArgument: a node is too old, or would not be known as one.
-        Unfinished: a node is silent.
+        InvalidArgument: A node is too old, or a node or the operators could not authenticate.
+        Unfinished: A node did not respond.
     """
     if older := [node for node, said in answers.items() if _is_older(said)]:
         does = "runs an older version; upgrade it" if len(older) == 1 else _RUN_OLDER
@@ -222,20 +224,20 @@ def _check_secrets(heard: Mapping[str, AccessStatus]) -> None:
 
 
 class UserChangeResult(NamedTuple):
-    """What came of a change."""
+    """The result of a change to the user table."""
 
     users: UserIndex
     lagging: tuple[str, ...]
-    """Nodes that did not say in time that they have it. The former table may still hold there."""
+    """Nodes that did not confirm the new table in time and may still enforce the old one."""
 
 
 class UserAdmin:
-    """Reads and changes the users of a cluster. It takes the right to operate.
+    """A client that reads and changes a cluster's users. It requires operator permission.
 
-    Its methods raise what `ControllerClient` does, too.
+    Its methods also raise the errors of `ControllerClient`.
 
     Args:
-        draw: Gives so many random bytes.
+        draw: Returns the given number of random bytes.
     """
 
     def __init__(
@@ -244,21 +246,22 @@ class UserAdmin:
         self._transport, self._controller, self._draw = transport, controller, draw
 
     async def users(self) -> UserIndex:
-        """The newest table; linearizable."""
+        """Return the newest table, using a linearizable read."""
         return users_of(await self._controller.access())
 
     async def dry_run(self, edit: Edit) -> UserIndex:
-        """Raise what `change` would, and change nothing. Returns the table as it is."""
+        """Validate an edit as `change` would, and return the unchanged table."""
         before = await self.users()
         await self._prepared(before, edit, await self._nodes())
         return before
 
     async def change(self, edit: Edit) -> UserChangeResult:
-        """Replace the table by what `edit` makes of it, and wait until all nodes have that.
+        """Apply an edit to the table and wait for all nodes to receive the result.
 
         Raises:
-            InvalidArgument: the edit, the table or the nodes do not allow it; nothing was changed.
-            Unavailable: nothing was changed.
+            InvalidArgument: The edit, the resulting table or the nodes failed validation. Nothing
+                was changed.
+            Unavailable: Nothing was changed.
         """
         nodes = await self._nodes()
         for _ in range(RACES_MAX):
@@ -278,7 +281,7 @@ class UserAdmin:
         raise Unavailable("the user table kept being changed concurrently; retry the command")
 
     async def connected(self) -> dict[str, ConnectedClients | RpcError]:
-        """Who is connected to each registered node, by our own protocol."""
+        """Return the clients connected to each registered node over the native protocol."""
         nodes = await self._nodes()
         said = await ask_all(
             self._transport, list(nodes.values()), access.CALLERS, ConnectedClients
@@ -289,24 +292,27 @@ class UserAdmin:
         salt = before.table.salt or self._draw(tokens.SALT_BYTES)
         table = edit(before.table._replace(salt=salt))
         if not before.version and table.users == OPEN.users:
-            return before.table  # no table is made to say what holds without one
+            return before.table  # Do not create a table that only restates the default.
         check_table(table)
-        decode_table(encode_table(table))  # a node that cannot read it would let nobody in
+        # A node that cannot decode the table would reject all clients.
+        decode_table(encode_table(table))
         if not before.version or (before.is_open and not table.anybody.operates):
             answers = await self._heard(nodes, _is_answer, lambda said: all(map(_is_answer, said)))
             check_nodes(answers, table)
         return table
 
     async def _nodes(self) -> dict[str, str]:
-        """Where the registered nodes take calls, by their names."""
+        """Return the client address of each registered node, by name."""
         nodes = (await self._controller.newest()).directory.nodes
         return {str(node): at.client for node, at in nodes.items()}
 
     async def _spread(self, version: int, nodes: Mapping[str, str]) -> tuple[str, ...]:
-        """Wait until all nodes have a version; returns those that do not say so in time.
+        """Wait for all nodes to reach a table version, and return those that do not confirm in
+        time.
 
-        The change may shut out who made it. Then a refusal says that a node has it. But where one
-        node has it and answers, another that refuses goes by an older table.
+        The change may lock out the caller, in which case a rejection shows that a node has the new
+        table. However, if any node reports the new version, a node that rejects the caller must be
+        using an older table.
         """
 
         def has_it(said: Said) -> bool:
@@ -325,7 +331,9 @@ class UserAdmin:
         is_final: Callable[[Said], bool],
         is_over: Callable[[Collection[Said]], bool],
     ) -> Answers:
-        """Ask each node until its answer `is_final`, or it `is_over`, or the time is."""
+        """Poll each node until its response `is_final`, stopping when `is_over` holds or on
+        timeout.
+        """
         loop = asyncio.get_running_loop()
         until = loop.time() + NODES_SECONDS
         answers: dict[str, Said] = {}

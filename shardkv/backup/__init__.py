@@ -1,1 +1,1 @@
-"""Backups: a consistent cut of a running cluster as files, and a new cluster made from them."""
+"""Backup and restore: save a consistent cut of a cluster, and create a new cluster from it."""

@@ -1,28 +1,28 @@
-"""Takes a backup of a running cluster: finds states of all groups that fit together and reads them.
+"""Online backup: find a consistent cut of all groups and read their snapshots.
 
-**The cut.** A hand-over moves a shard from one group's log to another's, and the groups' snapshots
-are not of the same instant. So a backup takes only states that are all at the same configuration,
-with no shard on its way. Then each shard is served by exactly the group that this configuration
-names (`rows.check_cut` has the argument, and checks it on the rows). First the nodes are asked to
-hold the states of all groups, which takes milliseconds. If the states do not fit together, they are
-let go, and a little later others are held. Once they fit, nothing that the cluster does changes
-them, so shards may move again while the states are read.
+**The cut.** A migration moves a shard from one group's log to another's, and the groups' snapshots
+are not taken at the same instant. A backup therefore accepts only snapshots that are all at the
+same configuration with no shard migrating. Each shard is then served by exactly the group that this
+configuration names (`rows.check_cut` gives the argument and verifies it on the rows). The nodes
+first pin a snapshot of every group, which takes milliseconds. If the snapshots are inconsistent,
+they are released and new ones are pinned shortly after. Pinned snapshots are immutable, so shards
+may migrate again while they are read.
 
-**It is not one instant over all groups.** Each shard is as it was at some moment between the start
-of the backup and the cut. Everything that was acknowledged before the start is in the backup. Of
-two writes to different shards during those milliseconds, it may have the later one only.
+**The cut is not a single instant across groups.** Each shard is captured at some moment between the
+start of the backup and the cut. Every write acknowledged before the start is included. Of two
+writes to different shards during those milliseconds, the backup may contain only the later one.
 
-**But it has whole transactions.** One over several groups is first kept as parts, then decided,
-then finished. So before the states are held each group's leader is asked to stand still: to begin
-no such transaction, and to say how it stands once it has no part. Afterwards it is asked again. If
-each says the same, no group had a part in between (`protocol/backup.py`, `LeaderState`). So every
-transaction ended before all of the states, or began after them. Plain writes, and transactions
-within one group, go on.
+**Transactions are atomic in the backup.** A cross-group transaction uses two-phase commit. Before
+the snapshots are pinned, each leader is asked to pause new cross-group transactions and to report
+its state once it has no prepared participant. It is queried again afterward. If every leader
+reports the same state, no group had a prepared participant in between (`LeaderState` in
+`protocol/backup.py`). Every such transaction therefore finished before all the snapshots or started
+after them. Plain writes and single-group transactions are not paused.
 
-If a replica or its node fails, its state can no longer be read. Then another replica of the group
-is asked to hold its state. That is a later one, but it must fit as well; if not, the whole cut is
-made again. It is made again, too, where there may be transactions over several groups. No failure
-leaves anything that could be taken for a backup (`files.py`).
+If a replica or its node fails during the read, another replica of the group pins a snapshot. That
+later snapshot must also fit the cut, or the whole cut is retaken. The cut is always retaken if
+cross-group transactions are possible. A failure never leaves anything that could be mistaken for a
+backup (`files.py`).
 """
 
 import asyncio
@@ -59,61 +59,60 @@ CALL_SECONDS: Final = 5.0
 CLOSE_SECONDS: Final = 1.0
 PAUSE_SECONDS: Final = 0.1
 TRANSACTION_PAUSE_SECONDS: Final = 2.0
-"""For so long groups begin no transactions over several groups, unless they may go on sooner."""
+"""How long groups pause new cross-group transactions, unless they are resumed earlier."""
 LEVEL_OVER_GROUPS: Final = 3
-"""Groups below this level have no transactions over several groups."""
+"""The lowest feature level that supports cross-group transactions."""
 CUTS_MAX: Final = 3
-"""If a cut breaks off while it is read, the wait for another one begins anew; but not after this
-many cuts."""
+"""The number of cuts after which a failed read no longer resets the wait deadline."""
 
 
 class BackupFailed(ShardKVError):
-    """Certainly no backup was made; the message says why."""
+    """No backup was created. The message gives the reason."""
 
 
 class _TryAgain(Exception):
-    """The states do not fit together, or could not be read. Later ones may do."""
+    """The snapshots are inconsistent or unreadable. A later attempt may succeed."""
 
 
 class ChunkSink(Protocol):
-    """Takes the chunks of all groups."""
+    """A destination for the snapshot chunks of all groups."""
 
     def begin(self, gid: GroupId) -> None:
-        """The group's first chunk comes next. If it had any chunks before, they are void."""
+        """Start a group, discarding any chunks previously added for it."""
         ...
 
     def add(self, gid: GroupId, chunk: bytes) -> None: ...
 
     def end(self, gid: GroupId) -> None:
-        """The group is complete."""
+        """Mark a group as complete."""
         ...
 
 
 class SnapshotSource(NamedTuple):
-    """A state that a node holds for us."""
+    """A snapshot that a node has pinned for this backup."""
 
     gid: GroupId
-    to: Address  # the node's
+    to: Address  # the node's address
     opened: SnapshotOpened
     nodes: tuple[str, ...]  # the nodes of the group's voters
 
 
 class ConsistentCut(NamedTuple):
-    """What was read."""
+    """The result of reading a consistent cut."""
 
     number: int  # the configuration that all groups are at
     nshards: int
     sources: Mapping[GroupId, SnapshotSource]
     contents: Mapping[GroupId, Contents]
-    nodes: int  # how many are registered
+    nodes: int  # the number of registered nodes
 
 
 class BackupCreator:
-    """Takes one backup.
+    """The procedure that takes one backup.
 
     Args:
-        rate: Bounds how many bytes are read a second, over all groups.
-        progress: Called with a line of text now and then.
+        rate: The limit on bytes read per second, across all groups.
+        progress: Called with occasional progress lines.
     """
 
     def __init__(
@@ -128,19 +127,19 @@ class BackupCreator:
         self._rate = rate
         self._progress = progress
         self._told = ""
-        self._whole = True  # whether there may be transactions over several groups
-        self.bytes = 0  # how many were read of the present cut
+        self._whole = True  # whether cross-group transactions are possible
+        self.bytes = 0  # bytes read for the current cut
 
     async def take(self, sink: ChunkSink, *, settle_seconds: float) -> ConsistentCut:
         """Read a consistent cut of all groups into `sink`.
 
         Args:
-            settle_seconds: How long to wait until the states of all groups fit together, and every
-                group can be read. The reading itself may take longer.
+            settle_seconds: How long to wait for consistent, readable snapshots of all groups.
+                Reading them may take longer.
 
         Raises:
-            BackupFailed: no such moment came, or the states could not be read.
-            ShardCtrlerError: the controller did not answer.
+            BackupFailed: No consistent cut was found, or the snapshots could not be read.
+            ShardCtrlerError: The controller did not respond.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + settle_seconds
@@ -171,7 +170,7 @@ class BackupCreator:
                 )
             except _TryAgain as again:
                 reason = str(again)
-                if reads and cuts < CUTS_MAX:  # it may have read for hours, so the wait begins anew
+                if reads and cuts < CUTS_MAX:  # The read may have taken hours, so restart the wait.
                     deadline = loop.time() + settle_seconds
             finally:
                 await self._close_all(sources.values())
@@ -190,7 +189,9 @@ class BackupCreator:
     async def _stand_still(
         self, view: View, seen: Seen, seconds: float
     ) -> dict[GroupId, LeaderState]:
-        """How the leader of each group stands. (0 seconds: they may go on.)"""
+        """Pause cross-group transactions for `seconds` (0 resumes) and return each leader's
+        state.
+        """
         asked = [self._stand(seen, gid, seconds) for gid in view.config.groups]
         return dict(zip(view.config.groups, await asyncio.gather(*asked), strict=True))
 
@@ -206,7 +207,7 @@ class BackupCreator:
                     self._transport, to, STILL, LeaderState, question, seconds=CALL_SECONDS
                 )
             except Refused as refusal:
-                if refusal.code == "UNIMPLEMENTED":  # an older node leads it: there is nothing
+                if refusal.code == "UNIMPLEMENTED":  # An older leader has no such transactions.
                     return LeaderState(0, 0, 0, 0, 0, ())
                 raise _TryAgain(f"group {gid}: {refusal.message}") from None
             except (RpcError, BadAdmin) as error:
@@ -241,7 +242,7 @@ class BackupCreator:
     async def _open(
         self, view: View, seen: Seen, gid: GroupId, turn: int, bad: Sequence[Address] = ()
     ) -> SnapshotSource:
-        """Have a node hold its replica's state of a group: a follower, if one can do it."""
+        """Pin a snapshot of a group, preferably on a follower."""
         uuid = b"" if gid == CONTROLLER else view.config.groups[gid].uuid
         found = candidates(seen, gid, uuid, turn)
         last = "no replica responded"
@@ -276,7 +277,7 @@ class BackupCreator:
                     f"shard {shard} of group {gid} is migrating (phase {phase}, peer group {other})"
                 )
 
-    # Reading out
+    # Reading
 
     async def _read_all(
         self, view: View, sources: dict[GroupId, SnapshotSource], sink: ChunkSink
@@ -294,7 +295,7 @@ class BackupCreator:
     async def _read(
         self, view: View, sources: dict[GroupId, SnapshotSource], gid: GroupId, sink: ChunkSink
     ) -> Contents:
-        """Read one group. If its node fails, go on with another replica, from the beginning."""
+        """Read one group. If its node fails, start over with another replica."""
         bad: list[Address] = []
         while True:
             source = sources[gid]
@@ -308,7 +309,7 @@ class BackupCreator:
             except (RpcError, BackupDamaged) as error:
                 bad.append(source.to)
                 self._progress(f"group {gid}: {source.opened.node} failed: {error}")
-                if self._whole:  # a later state may have the other half of a transaction
+                if self._whole:  # A later snapshot could contain half of a transaction.
                     raise _TryAgain(
                         f"{source.opened.node} failed while its snapshot was being read"
                     ) from None
@@ -333,7 +334,7 @@ class BackupCreator:
         return reader.contents
 
     async def _chunk(self, source: SnapshotSource, number: int) -> bytes:
-        """Ask for a chunk, and once more if no answer comes: the node still has the last one."""
+        """Fetch a chunk, retrying once if there is no response. The node caches its last chunk."""
         body = admin.encode(NextChunk(source.opened.stream, number))
         try:
             return await self._transport.call(source.to, NEXT, body, timeout=CALL_SECONDS)
@@ -345,17 +346,16 @@ class BackupCreator:
         for source in sources:
             body = admin.encode(CloseSnapshot(source.opened.stream))
             closes.append(self._transport.call(source.to, CLOSE, body, timeout=CLOSE_SECONDS))
-        await asyncio.gather(*closes, return_exceptions=True)  # what is not closed expires
+        await asyncio.gather(*closes, return_exceptions=True)  # Unclosed streams expire.
 
 
 def candidates(
     seen: Seen, gid: GroupId, uuid: bytes, turn: int
 ) -> list[tuple[str, tuple[str, ...]]]:
-    """The nodes whose replica of a group may be read, the best first, each with the nodes of all
-    voters.
+    """Return the nodes that can supply a group's snapshot, best first, each with the voter list.
 
-    Followers come before the leader, which has enough to do. `turn` decides which of them is first,
-    so that not all groups are read from one node.
+    Followers come before the leader, which is busier. `turn` rotates the followers so that the
+    groups are not all read from one node.
     """
     voting: list[tuple[str, ReplicaStatus]] = []
     for node in sorted(seen):

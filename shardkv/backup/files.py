@@ -1,16 +1,16 @@
-"""Writes a backup as a directory, which appears complete or not at all; and reads one, checking
-every byte.
+"""The backup directory: atomic creation, and reading with full verification.
 
-    DIR/manifest         what files there are, with a SHA-256 of each; written last
+    DIR/manifest         the list of files, with the SHA-256 of each; written last
     DIR/group-0.rows     the controller's state
     DIR/group-1.rows     the state of group 1, and so on
 
-While a backup is being made, its directory is called `DIR.partial` and is locked. Once every file
-is synced, the manifest is written and synced, and then the directory gets its name. So whenever the
-process dies, a new directory called DIR is a whole backup, and DIR.partial is none.
+While a backup is being written, its directory is named `DIR.partial` and is locked. After every
+file has been fsynced, the manifest is written and fsynced, and the directory is renamed. Whenever
+the process crashes, a new directory named `DIR` is therefore a complete backup, and `DIR.partial`
+is not a backup.
 
-A file of rows begins with a line that names the format. Then come chunks, each behind its length in
-four bytes.
+A rows file starts with a line that names the format, followed by chunks, each with a 4-byte length
+prefix.
 """
 
 import contextlib
@@ -44,14 +44,14 @@ _LENGTH: Final = Struct(">I")
 
 
 def check_target(directory: Path) -> Path:
-    """Refuse a place where no backup can or should be made. Creates nothing.
+    """Check that a backup can be created at this path, without creating anything.
 
     Returns:
-        The place, without links on the way.
+        The path with symbolic links resolved.
 
     Raises:
-        ConfigError: the path leads upwards, or there is nothing to make it in.
-        BackupFailed: something is there.
+        ConfigError: The path contains `..`, or its parent is not a directory.
+        BackupFailed: The path is a file, a non-empty directory or a mount point.
     """
     if ".." in directory.parts:
         raise ConfigError(
@@ -68,7 +68,8 @@ def check_target(directory: Path) -> Path:
                 f"{quoted(str(directory))} exists and is not empty; nothing was changed. "
                 "Choose a new name"
             )
-        if directory.is_mount():  # DIR.partial would lie on another disk, and could not be renamed
+        # DIR.partial would be on another file system and could not be renamed.
+        if directory.is_mount():
             raise BackupFailed(
                 f"{quoted(str(directory))} is a mount point; specify a directory inside it"
             )
@@ -76,12 +77,12 @@ def check_target(directory: Path) -> Path:
 
 
 class BackupWriter:
-    """Makes one backup; a `taking.Sink`. End it by `finish`, or by `abandon`, which leaves nothing.
+    """A `ChunkSink` that writes one backup. Call `finish` to commit it or `abandon` to remove it.
 
     Raises:
-        ConfigError, BackupFailed: see `check_target`.
-        DataInUse: another process makes a backup there.
-        OSError: the disk is full, or the place is not writable.
+        ConfigError, BackupFailed: See `check_target`.
+        DataInUse: Another process is writing a backup there.
+        OSError: The disk is full, or the location is not writable.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -102,7 +103,7 @@ class BackupWriter:
             raise
 
     def begin(self, gid: GroupId) -> None:
-        """See `taking.Sink`."""
+        """Start or restart a group's file."""
         old = self._files.pop(gid, None)
         if old is not None:
             old.close()
@@ -111,12 +112,12 @@ class BackupWriter:
         self._put(gid, HEADER)
 
     def add(self, gid: GroupId, chunk: bytes) -> None:
-        """See `taking.Sink`."""
+        """Append a chunk to a group's file."""
         self._put(gid, _LENGTH.pack(len(chunk)))
         self._put(gid, chunk)
 
     def end(self, gid: GroupId) -> None:
-        """See `taking.Sink`."""
+        """Flush and fsync a group's file."""
         file = self._files[gid]
         file.flush()
         os.fsync(file.fileno())
@@ -129,7 +130,7 @@ class BackupWriter:
     def finish(
         self, cut: ConsistentCut, *, cluster: bytes, made: str, settings: Carried | None = None
     ) -> Manifest:
-        """Write the manifest, and give the directory its name: from then on the backup exists."""
+        """Write the manifest and rename the directory, which commits the backup."""
         for file in self._files.values():
             file.close()
         groups = tuple(self._group_file(gid, cut, cut.contents[gid]) for gid in sorted(cut.sources))
@@ -143,7 +144,8 @@ class BackupWriter:
             nodes=cut.nodes,
             settings=settings,
         )
-        for path in self._aside.iterdir():  # an earlier cut may have had a group that left since
+        # An earlier cut may have included a group that has since left.
+        for path in self._aside.iterdir():
             if path.name not in {LOCK, *(group.name for group in groups)}:
                 path.unlink()
         with (self._aside / manifests.NAME).open("wb") as file:
@@ -152,10 +154,11 @@ class BackupWriter:
             os.fsync(file.fileno())
         sync_directory(self._aside)
         check_target(self._directory)
-        self._aside.rename(self._directory)  # fails over a directory that is not empty
+        self._aside.rename(self._directory)  # This fails if the target is not empty.
         self._is_whole = True
         sync_directory(self._directory.parent)
-        # Only now: whoever finds DIR.partial without a lock takes it for left over, and empties it.
+        # Unlock only now. Another process would treat an unlocked DIR.partial as stale and empty
+        # it.
         (self._directory / LOCK).unlink()
         os.close(self._lock)
         return manifest
@@ -177,12 +180,12 @@ class BackupWriter:
         )
 
     def abandon(self) -> None:
-        """Remove everything that was written. Once the backup is whole, it stays."""
+        """Remove everything that was written, unless the backup is already committed."""
         if self._is_whole:
             (self._directory / LOCK).unlink(missing_ok=True)
             return
         for file in self._files.values():
-            with contextlib.suppress(OSError):  # the disk is full, which was reported already
+            with contextlib.suppress(OSError):  # The disk is full, which was already reported.
                 file.close()
         self._clear()
         for name in (manifests.NAME, LOCK):
@@ -191,7 +194,7 @@ class BackupWriter:
         os.close(self._lock)
 
     def _clear(self) -> None:
-        """Remove what an earlier attempt has left; refuse a directory that holds anything else."""
+        """Remove the files of an earlier attempt, or raise if the directory has any other file."""
         left = [path for path in self._aside.iterdir() if path.name != LOCK]
         for path in left:
             if path.name != manifests.NAME and not path.name.endswith(".rows"):
@@ -222,7 +225,8 @@ def read_manifest(directory: Path) -> Manifest:
     """Read a backup's manifest.
 
     Raises:
-        BackupDamaged: there is no manifest, or it is damaged. `BackupNewer`: it has a later format.
+        BackupDamaged: The manifest is missing or damaged.
+        BackupNewer: The manifest has a newer format.
     """
     if not directory.is_dir():
         raise BackupDamaged(f"{quoted(str(directory))}: not a directory, so not a backup")
@@ -243,10 +247,10 @@ def read_manifest(directory: Path) -> Manifest:
 def verify(
     directory: Path, progress: Callable[[str], None] = lambda line: None
 ) -> tuple[Manifest, Mapping[GroupId, Contents]]:
-    """Read a backup through. Checks hashes, checksums, the order and number of rows, and the cut.
+    """Read a whole backup and verify its hashes, checksums, row order, row counts and cut.
 
     Raises:
-        BackupDamaged: something does not fit; the message names the first such thing.
+        BackupDamaged: A check failed. The message describes the first failure.
     """
     manifest = read_manifest(directory)
     contents = {}
@@ -275,10 +279,10 @@ def verify(
 
 
 def chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
-    """The chunks of one file. Only once the iterator has ended is the file's hash checked, too.
+    """Yield the chunks of one file. The file's hash is checked only after the last chunk.
 
     Raises:
-        BackupDamaged: the file is missing, has another size, or its hash does not fit.
+        BackupDamaged: The file is missing, or has the wrong size or hash.
     """
     path = directory / group.name
     try:
@@ -309,7 +313,7 @@ def chunks(directory: Path, group: GroupFile) -> Iterator[bytes]:
 
 
 def _opened(path: Path) -> IO[bytes]:
-    """Open a regular file. A symbolic link is refused."""
+    """Open a regular file, rejecting symbolic links."""
     try:
         handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     except OSError as error:

@@ -1,10 +1,10 @@
-"""The manifest of a backup, `DIR/manifest`. It is written last.
+"""The backup manifest, `DIR/manifest`, which is written last.
 
-    shardkv-backup 1 <SHA-256 of all that follows this line>
+    shardkv-backup 1 <SHA-256 of everything after this line>
     {"cluster": ..., "config": ..., "groups": [...], ...}
 
-The first line looks alike in all formats, so an older version can tell that a backup has a format
-it does not know. A directory without a manifest, or with one whose hash does not fit, is no backup.
+The first line has the same layout in all formats, so an older version can detect a format that it
+does not support. A directory whose manifest is missing or has the wrong hash is not a backup.
 
 `nodes` and `settings` are optional fields of format 1. Versions that do not know them ignore them,
 so they can still restore the data of a newer backup.
@@ -36,35 +36,35 @@ class BackupNewer(BackupDamaged):
 class GroupFile:
     """One group of the backup, and the file that holds it."""
 
-    gid: int  # 0: the controller
-    uuid: str  # the group's uuid in the old cluster, in hex
-    index: int  # the last entry that the snapshot holds; it was committed
+    gid: int  # 0 for the controller
+    uuid: str  # the group's UUID in the old cluster, in hex
+    index: int  # the last entry in the snapshot, which was committed
     term: int  # that entry's term
     newest_term: int  # the highest term that the replica had seen
     nodes: tuple[str, ...]  # the nodes of the group's voters
-    rows: int  # how many there are, of all kinds
-    keys: int  # how many keys of clients
+    rows: int  # the number of rows of all kinds
+    keys: int  # the number of client keys
     sessions: int
     bytes: int  # the file's size
     sha256: str  # the file's hash, in hex
 
     @property
     def name(self) -> str:
-        """The file's name. It follows from the gid, so that no manifest can name another file."""
+        """The file name. It is derived from the group ID, so a manifest cannot name other files."""
         return file_name(self.gid)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:
-    """The whole manifest."""
+    """The contents of a backup manifest."""
 
     version: str  # the version of the program that wrote it
-    made: str  # the time, as text; nothing depends on it
-    cluster: str  # the id of the cluster that was backed up, in hex
+    made: str  # the creation time, for display only
+    cluster: str  # the ID of the cluster that was backed up, in hex
     nshards: int
     config: int  # the configuration number of the cut
-    groups: tuple[GroupFile, ...]  # the controller first, then by gid
-    nodes: int = 0  # how many the cluster had; 0 in backups of versions that did not write it
+    groups: tuple[GroupFile, ...]  # the controller first, then by group ID
+    nodes: int = 0  # the cluster's node count; 0 if the backup's version did not record it
     settings: Carried | None = None  # None if the backup's version did not record them
 
 
@@ -84,11 +84,11 @@ def encode(manifest: Manifest) -> bytes:
 
 
 def decode(data: bytes) -> Manifest:
-    """Read a manifest.
+    """Parse a manifest.
 
     Raises:
-        BackupNewer: it has a format that this version does not know.
-        BackupDamaged: its hash does not fit, or a field is not what it should be.
+        BackupNewer: The manifest has a format that this version does not support.
+        BackupDamaged: The hash does not match, or a field is invalid.
     """
     head, newline, body = data.partition(b"\n")
     words = head.split(b" ")

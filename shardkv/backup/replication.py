@@ -1,10 +1,10 @@
-"""The second half of a restore: give each group its replicas once the new cluster runs.
+"""The second half of a restore: give each group its replicas once the new cluster is running.
 
 `restore` writes each group to one node, and leaves a plan in the directory of the node that has the
-controller. `shardkv up`, or else that node, carries the plan out and then deletes it. Every step is
-read from the cluster's state, so an interrupted run can be repeated.
+controller. `shardkv up`, or else that node, executes the plan and then deletes it. Every step is
+derived from the cluster's state, so an interrupted run can be repeated.
 
-The replication factor and the growth setting are recorded last. Otherwise healing would add
+The replication factor and the scale-out setting are recorded last. Otherwise self-healing would add
 replicas of its own choice at the same time, and a group could end up with too many.
 """
 
@@ -76,7 +76,7 @@ async def complete_restore(
     transport: Transport,
     progress: Callable[[str], None] = log.info,
 ) -> None:
-    """Carry out the plan in a node's directory, if there is one, retrying until it is done."""
+    """Execute the plan in a node's directory, if there is one, retrying until it succeeds."""
     plan = pending_plan(directory)
     if plan is None:
         return

@@ -1,29 +1,30 @@
-"""Makes a new cluster from a backup. Each group begins anew with one voter, and has its old rows.
+"""Restore: create a new cluster from a backup, with one initial voter per group.
 
-New are the cluster's id, every group's uuid, and every replica with its incarnation. Terms start
-above the highest that was seen. So no member or client of the old cluster is ever taken for one of
-the new cluster, nor the other way round: connections name the cluster's id, messages the uuid.
+The cluster ID, every group UUID and every replica incarnation are new, and terms start above the
+highest one recorded. Connections carry the cluster ID and messages carry the UUID, so members and
+clients of the old and new clusters are never confused with each other.
 
-The rows with their versions stay, the history of configurations, each group's index (so that a
-generation number is never used twice), and the sessions. If an old client repeats a request whose
-effect is in the backup, it gets the answer that was recorded, and nothing is done twice (C3).
+The restore preserves the rows and their versions, the configuration history, each group's log index
+(so that no generation number is reused) and the sessions. If an old client retries a request whose
+effect is in the backup, it gets the recorded result, and the request is not applied twice (C3).
 
-Numbers that the old cluster may have used since the backup are not used again:
+Numbers that the old cluster may have used since the backup are skipped:
 
-- Session numbers go on `SESSIONS_SKIPPED` higher. So a client that has opened a session since the
-  backup is told that it has expired, and never gets a stranger's session under the same number.
-- Every write gets a version above all that the old cluster can have given (`shard.py`). So a
-  version that was read there never belongs to another value here. For this a configuration is added
-  to the history, in which nothing moves, and its number begins a new epoch of versions. (There is
-  one exception: if groups are recovered in both clusters, each by a configuration with the same
-  number, the versions of both go on from the same place.)
+- Session numbers advance by `SESSIONS_SKIPPED`. A client that opened a session after the backup is
+  told that it has expired, and never shares a number with another client's session.
+- Every write gets a higher version than any that the old cluster can have issued (`shard.py`), so a
+  version read there never identifies a different value here. To achieve this, the restore appends a
+  configuration that moves no shards, and its number starts a new version epoch. There is one
+  exception: if groups are recovered in both clusters by configurations with the same number, both
+  continue from the same version.
 
-The users stay too, with the digests of their secrets. Each node's directory gets them at once, so
-no node is open before it has heard the controller. The nodes' own secret is new.
+Users and the digests of their secrets are also preserved. They are written to every node's
+directory, so no node accepts unauthenticated clients while it waits for the controller. The node
+secret is new.
 
-A backup that does not verify is refused before anything is written. The new cluster is made in
-another directory, which is renamed in the end. When the cluster first runs, the groups get their
-other voters through their own logs (`replication.py`).
+A backup that fails verification is rejected before anything is written. The new cluster is built in
+a temporary directory and renamed at the end. When it first runs, the groups add their other voters
+through their Raft logs (`replication.py`).
 """
 
 import asyncio
@@ -115,7 +116,7 @@ BOOTSTRAP_NODE: Final = ReplicaId(1)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreOptions:
-    """The cluster that was asked for; None where no flag was given."""
+    """The requested layout of the new cluster. A field is None if its flag was not given."""
 
     nodes: int | None = None
     names: tuple[str, ...] | None = None
@@ -125,7 +126,7 @@ class RestoreOptions:
 
 @dataclass(frozen=True, slots=True)
 class GroupBootstrap:
-    """How a group begins: with the record of its first replica, which is its only voter."""
+    """The first replica of a restored group, which is its only voter."""
 
     record: ReplicaRecord
     founder: Member
@@ -138,16 +139,16 @@ class GroupBootstrap:
 def restore_to(
     directory: Path, data: Path, shape: RestoreOptions, progress: Callable[[str], None]
 ) -> ClusterFile:
-    """Make the directory `data` from the backup in `directory`, completely or not at all.
+    """Atomically create the cluster directory `data` from the backup in `directory`.
 
     Returns:
         The new cluster's file.
 
     Raises:
-        BackupDamaged: the backup is damaged; nothing was written.
-        ConfigError, BackupFailed: `data` or `shape` cannot be used, or the disk is full or fails;
-            nothing is left there.
-        DataInUse: another process restores to the same place.
+        BackupDamaged: The backup is damaged. Nothing was written.
+        ConfigError, BackupFailed: `data` or `shape` is invalid, or the disk is full or failing.
+            Nothing is left behind.
+        DataInUse: Another process is restoring to the same path.
     """
     data = check_target(data)
     manifest, contents = files.verify(directory, progress)
@@ -191,7 +192,7 @@ def restore_to(
 
 
 def _users(access: Access) -> UserIndex:
-    """Raises BackupDamaged: no node could read them, and so none would let anybody in."""
+    """Decode the user table, or raise `BackupDamaged`, since nodes would reject every client."""
     try:
         return access_file.users_of(access)
     except InvalidArgument as error:
@@ -282,7 +283,7 @@ def _names(manifest: Manifest, shape: RestoreOptions, old: Directory) -> tuple[s
 
 
 def _made_aside(aside: Path) -> int:
-    """Make or empty the directory to fill, and lock it; returns the lock's descriptor."""
+    """Create or empty the temporary directory, lock it, and return the lock's file descriptor."""
     if aside.is_symlink() or (aside.exists() and not (aside / RESTORING).exists()):
         raise BackupFailed(
             f"{quoted(str(aside))} already exists and is not an unfinished restore; remove it"
@@ -379,7 +380,7 @@ async def _plant_in(
     chunks: Iterable[bytes],
     rewrite: Callable[[Rows], None],
 ) -> None:
-    # If its disk fails a node's process ends at once. Here we must first remove what was written.
+    # A node exits immediately on a disk failure, but a restore must first remove what it wrote.
     databases = await node_directory.open_databases(directory, identity, on_failure=lambda _: None)
     try:
         last = EntryId(Index(group.index), Term(group.term))
@@ -400,14 +401,14 @@ async def create_first_replica(
     chunks: Iterable[bytes],
     rewrite: Callable[[Rows], None],
 ) -> None:
-    """Give a node the first replica of a group, with the state of a snapshot.
+    """Create the first replica of a group on a node from a snapshot.
 
-    First the state is made durable, then the log that begins behind it. So if a replica's log
-    exists, its state does, too. Both are at `last` then, as after a snapshot was installed.
+    The state is made durable before the log that follows it, so a replica's log never exists
+    without its state. Both are then at `last`, as after a snapshot installation.
 
     Args:
-        term: The replica's term: above all terms of the group that the snapshot was taken of.
-        rewrite: Changes the rows before anybody sees them.
+        term: The replica's term, which must exceed every term of the original group.
+        rewrite: Modifies the rows before they become visible.
     """
     meta = SnapshotMeta(last, birth.membership)
     data = ReplicaData(data_disk, birth.record.gid)
@@ -426,12 +427,14 @@ async def create_first_replica(
 
 
 def rewrite_group(rows: Rows, config: ShardConfig) -> None:
-    """Make a store group's rows name the groups of the new cluster, and skip the session numbers
-    and versions that the old cluster may have used since the backup.
+    """Rewrite a data group's rows for the new cluster.
 
-    Two backups of the same configuration may be restored one after the other, and a client that has
-    read versions from the first new cluster must not be fooled by the second. So their epochs begin
-    at different places, which are drawn from the groups' new uuids.
+    This installs the new configuration and skips the session numbers and versions that the old
+    cluster may have used since the backup.
+
+    Two backups of the same configuration may be restored one after the other, and versions read
+    from the first new cluster must not match values in the second. Their epochs therefore start at
+    different offsets, derived from the groups' new UUIDs.
     """
     before = rows.get(CONFIG_KEY)
     if before is not None:

@@ -1,9 +1,8 @@
-"""Reads the chunks of a group's snapshot, checks every byte, and notes what the rows say about the
-group.
+"""Verify the chunks of a group's snapshot and summarize its rows.
 
-The chunks are the same as a follower gets (`raft/disk/state_snapshots.py`): each has a checksum,
-and the last one has the number of rows and a digest of all. So it is found out here if a file lacks
-a chunk, has one twice, or has one of another snapshot, even if the manifest's hash fits.
+The chunks are the ones that a follower receives (`raft/disk/state_snapshots.py`): each has a
+checksum, and the last has the row count and a digest of all rows. A missing, duplicated or foreign
+chunk is therefore detected even if the file's hash matches the manifest.
 """
 
 from collections.abc import Sequence
@@ -57,22 +56,22 @@ class BackupDamaged(ShardKVError):
 
 
 class Contents(NamedTuple):
-    """What the rows of one group say."""
+    """A summary of one group's rows."""
 
-    rows: int  # how many there are
-    config: ShardConfig | None  # the one that the group has applied; for the controller, its newest
+    rows: int  # the number of rows
+    config: ShardConfig | None  # the applied configuration; for the controller, the newest
     phases: tuple[tuple[ShardId, Phase], ...]  # for each shard that is not ABSENT
-    keys: int  # how many keys of clients
+    keys: int  # the number of client keys
     sessions: int
-    access: Access = NO_ACCESS  # the table of users, which the controller has
+    access: Access = NO_ACCESS  # the user table (controller only)
     directory: Directory = Directory()  # the controller's groups and nodes, without the version
 
 
 class RowReader:
-    """Takes the chunks of one snapshot, in order. Once it is `complete` it has `contents`.
+    """A consumer of one snapshot's chunks, in order. `contents` is valid once it is `complete`.
 
     Args:
-        last: The last entry that the snapshot holds. Every chunk must name it.
+        last: The last entry in the snapshot. Every chunk must carry it.
     """
 
     def __init__(self, gid: GroupId, last: EntryId) -> None:
@@ -90,7 +89,7 @@ class RowReader:
 
     @property
     def complete(self) -> bool:
-        """Whether the last chunk has come, and all of them fit together."""
+        """Whether the last chunk has arrived and all chunks are consistent."""
         return self._last_chunk.complete
 
     @property
@@ -103,10 +102,10 @@ class RowReader:
         )
 
     def add(self, chunk: bytes) -> None:
-        """Take the next chunk.
+        """Consume the next chunk.
 
         Raises:
-            BackupDamaged: the chunk is damaged, of another snapshot, or not the next one.
+            BackupDamaged: The chunk is damaged, out of order, or from another snapshot.
         """
         try:
             self._last_chunk.add(chunk)
@@ -114,14 +113,14 @@ class RowReader:
             raise BackupDamaged(f"group {self.gid}: {error}") from error
 
     def write(self, batch: Sequence[Write]) -> None:
-        """`Staging` calls this with the rows of each chunk, after it has checked them."""
+        """Record the rows of one chunk. `Staging` calls this after verifying them."""
         for key, row in batch:
             assert row is not None
             self._rows += 1
             if self.gid:
                 self._store_row(key, row)
             elif _CONTROLLER_CONFIGS[0] <= key < _CONTROLLER_CONFIGS[1]:
-                self._config = decode_config(row)  # they ascend: the newest comes last
+                self._config = decode_config(row)  # The keys ascend, so the newest comes last.
             elif key == b"a":
                 self._access = decode_access(row)
             elif key[:1] == b"g":
@@ -142,22 +141,22 @@ class RowReader:
         elif COPIES[0] <= key < COPIES[1]:
             shard, generation = copy_of(key)
             if self._live.get(shard) != generation:
-                return  # garbage that was not deleted yet
+                return  # The row is awaiting garbage collection.
             kind, rest = key[_PREFIX_BYTES : _PREFIX_BYTES + 1], key[_PREFIX_BYTES + 1 :]
             self._keys += kind == DATA
             self._sessions += kind == SESSIONS and any(rest)
 
 
 def check_cut(contents: dict[GroupId, Contents]) -> None:
-    """Refuse states that do not fit together. In a cut, exactly one group serves each shard.
+    """Check that the snapshots form a consistent cut, in which exactly one group serves each shard.
 
-    That follows if all groups are at the same configuration, and no shard is on its way. A group
-    then serves just the shards that this configuration gives it: with one more, that one would be
-    `LEAVING`, and with one less, that one would be `ARRIVING`. And a configuration gives each shard
-    to one group. Both conditions are checked here on the rows, whatever the replicas have said.
+    This holds if all groups are at the same configuration and no shard is migrating. Each group
+    then serves exactly the shards that the configuration assigns to it, because an extra shard
+    would be `LEAVING` and a missing one `ARRIVING`, and a configuration assigns each shard to one
+    group. Both conditions are checked on the rows, regardless of what the replicas reported.
 
     Raises:
-        BackupDamaged: they do not fit; the message says which group and why.
+        BackupDamaged: The cut is inconsistent. The message names the group and the reason.
     """
     newest = contents[GroupId(0)].config
     if newest is None:

@@ -1,13 +1,13 @@
-"""A node's part in a backup: it holds the state of a replica, and gives it out in chunks.
+"""The node side of a backup: pin a snapshot of a replica and stream it in chunks.
 
-To hold a state copies nothing, but takes disk space: the database must keep old rows. So a state is
-let go if its stream was not read for `IDLE_SECONDS`, and a node holds `STREAMS_MAX` at most.
+Pinning a snapshot copies nothing, but it costs disk space because the database must retain old
+rows. A snapshot is therefore released after `IDLE_SECONDS` without a read, and a node pins at most
+`STREAMS_MAX`.
 
-Why the state is a right one: `OpenSnapshot` first passes a read barrier. So the state has every
-write that was acknowledged before the call, whichever replica is asked
-(`ReplicatedStateMachine.read`). And it has only what is committed, since nothing else is applied.
-State, index and configuration number are read in one step of the loop, from one snapshot of the
-database.
+A snapshot contains every write acknowledged before the call, on any replica, because `OpenSnapshot`
+first passes a read barrier (`ReplicatedStateMachine.read`). It contains only committed writes,
+because nothing else is applied. The state, index and configuration number are read from one
+database snapshot without yielding to the event loop.
 """
 
 import asyncio
@@ -39,58 +39,57 @@ from shardkv.protocol.backup import (
 )
 
 STREAMS_MAX: Final = 128
-"""How many states a node holds at a time."""
+"""The maximum number of snapshots that a node pins at once."""
 IDLE_SECONDS: Final = 60.0
 BARRIER_SECONDS: Final = 2.0
 
 
 class Groups(Protocol):
-    """What a backup needs to know of the groups that have a replica on this node."""
+    """The operations on local replicas that a backup needs."""
 
     async def read_barrier(self, gid: GroupId) -> None:
-        """Return once everything that was acknowledged before this call is applied here.
+        """Wait until every write acknowledged before this call is applied locally.
 
         Raises:
-            RaftError: that cannot be known now.
+            RaftError: That cannot be confirmed at the moment.
         """
         ...
 
     def stands_at(self, gid: GroupId) -> int:
-        """The number of the configuration that a group has applied; for the controller, of its
-        newest one."""
+        """Return a group's applied configuration number, or the controller's newest."""
         ...
 
     def unsettled(self, gid: GroupId) -> tuple[MigratingShard, ...]:
-        """The shards that are on their way to this group or away."""
+        """Return the shards that are migrating to or from the group."""
         ...
 
     async def stand_still(self, gid: GroupId, seconds: float) -> LeaderState | None:
-        """See `transaction_pause.py`. None: this node does not lead the group.
+        """Pause cross-group transactions (`transaction_pause.py`), or return None if not leader.
 
         Raises:
-            RaftError: that cannot be known now.
+            RaftError: Leadership cannot be confirmed at the moment.
         """
         ...
 
 
 class _Stream:
-    """A state that is held, and how far it was read."""
+    """A pinned snapshot and its read position."""
 
     __slots__ = ("capture", "chunk", "chunks", "number", "timer")
 
     def __init__(self, capture: Capture, timer: asyncio.TimerHandle) -> None:
         self.capture = capture
         self.chunks: Iterator[bytes] = iter(capture.chunks(CHUNK_BYTES_MAX))
-        self.number = -1  # the number of the chunk given last
+        self.number = -1  # the number of the last chunk sent
         self.chunk = b""
         self.timer = timer
 
 
 class BackupService:
-    """Serves the `backup.*` calls of one node.
+    """The handler of a node's `backup.*` RPCs.
 
     Args:
-        rng: Draws the numbers of streams, so that none of an earlier process comes again.
+        rng: The source of stream IDs, which are random so that they do not repeat after a restart.
     """
 
     def __init__(self, host: Host, groups: Groups, rng: Random) -> None:
@@ -101,18 +100,18 @@ class BackupService:
 
     @property
     def streams(self) -> int:
-        """How many states are held now."""
+        """The number of pinned snapshots."""
         return len(self._streams)
 
     def serve(self, transport: Transport) -> None:
-        """Answer on a transport."""
+        """Register the RPC handlers."""
         transport.serve(STILL, rpc_handler(PauseTransactions, self._still))
         transport.serve(OPEN, rpc_handler(OpenSnapshot, self._open))
         transport.serve(NEXT, rpc_handler(NextChunk, self._next))
         transport.serve(CLOSE, rpc_handler(CloseSnapshot, self._close))
 
     def close(self) -> None:
-        """Let every state go."""
+        """Release all snapshots."""
         for number in list(self._streams):
             self._let_go(number)
 
@@ -148,7 +147,7 @@ class BackupService:
             raise Refused("UNAVAILABLE", f"group {gid}: {error or 'timed out'}") from None
         if self._host.replicas.get(gid) is not replica or replica.stopped_because is not None:
             raise Refused("UNAVAILABLE", f"the replica of group {gid} has stopped")
-        # From here on nothing is awaited: all that the answer says is true at the same moment.
+        # Nothing is awaited from here on, so all fields of the reply describe the same instant.
         capture = replica.store.capture()
         number = self._rng.getrandbits(62)
         timer = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._let_go, number)

@@ -1,7 +1,7 @@
-"""A group stands still for a backup: it begins no transaction over several groups.
+"""Pause new cross-group transactions in a group while a backup takes its cut.
 
-`backup/create.py` says what that is for. One that was let in before may still come; then the leader
-says something else when it is asked again, and the backup begins anew.
+`backup/create.py` explains why. A transaction admitted before the pause may still be applied. The
+leader then reports a different state at the second query, and the backup retries.
 """
 
 import asyncio
@@ -11,17 +11,21 @@ from shardkv.protocol.backup import LeaderState, PendingParticipant
 from shardkv.server.group import GroupServer
 
 PARTICIPANTS_SECONDS: Final = 1.0
-"""So long a group waits for the parts that it has. They are finished in milliseconds, unless a
-client died."""
+"""How long a group waits for its prepared participants to be resolved.
+
+Resolution takes milliseconds unless a client has died.
+"""
 LOOK_SECONDS: Final = 0.01
 
 
 async def stand_still(server: GroupServer, seconds: float) -> LeaderState | None:
-    """How a group's leader stands once it has no part of a transaction, or will not be rid of it
-    soon; None: another one leads.
+    """Pause transactions and return the leader's state once it has no prepared participant.
+
+    After `PARTICIPANTS_SECONDS`, the state is returned with the remaining participants. The result
+    is None if this replica is not the leader.
 
     Raises:
-        RaftError: nobody confirmed that this one still leads.
+        RaftError: A quorum did not confirm this replica's leadership.
     """
     loop = asyncio.get_running_loop()
     until = loop.time() + PARTICIPANTS_SECONDS

@@ -1,2 +1,1 @@
-"""What is wrong with a cluster, found by asking its nodes: who is missing, what is served, what
-happened."""
+"""Cluster diagnosis: missing nodes, shard availability, readiness and events."""

@@ -1,4 +1,4 @@
-"""Asks nodes how they are, and for the last configuration that they heard of."""
+"""Query nodes for their status and their cached configurations."""
 
 import asyncio
 import logging
@@ -16,7 +16,7 @@ log = logging.getLogger("shardkv.asking")
 T = TypeVar("T", bound=tuple[Any, ...])
 
 GRACE_SECONDS: Final = 0.5
-"""How long the controller has to answer before nodes are asked for what they know."""
+"""How long to wait for the controller before falling back to the nodes' cached views."""
 CALL_SECONDS: Final = 1.0
 
 
@@ -29,11 +29,11 @@ async def answer_of(
     *,
     seconds: float,
 ) -> T:
-    """What a node answers to one question of `protocol.admin`'s form.
+    """Send one `protocol.admin` request to a node and return the decoded reply.
 
     Raises:
-        RpcError: it does not answer, or refuses.
-        BadAdmin: it answers something else: it is of another version.
+        RpcError: The node did not respond or rejected the request.
+        BadAdmin: The reply cannot be decoded because the node runs another version.
     """
     from shardkv.protocol import admin  # Every client loads this module, but few call this.
 
@@ -50,7 +50,7 @@ async def ask(
     *,
     seconds: float,
 ) -> T | None:
-    """The same for who can do without; None: no answer, whatever the reason."""
+    """Like `answer_of`, but return None on any failure."""
     from shardkv.protocol.admin import BadAdmin
 
     try:
@@ -61,19 +61,19 @@ async def ask(
 
 
 async def fetch_newest_view(transport: Transport, nodes: Sequence[Address]) -> View | None:
-    """The newest view that any of these nodes knows; None if none answers with one."""
+    """Return the newest view that any of the nodes has, or None if none returns one."""
     found = await views_of(transport, nodes)
     return max(found, key=lambda view: (view.config.number, view.directory.version), default=None)
 
 
 async def views_of(transport: Transport, nodes: Sequence[Address]) -> list[View]:
-    """What each of these nodes knows, of those that answer and have heard of any."""
+    """Return the cached views of the nodes that respond and have one."""
 
     async def ask(node: Address) -> View | None:
         try:
             return decode_last(await transport.call(node, VIEW, b"", timeout=CALL_SECONDS))
         except (RpcError, BadFrame):
-            return None  # another one may
+            return None  # Another node may respond.
 
     answers = await asyncio.gather(*[ask(node) for node in nodes])
     return [view for view in answers if view is not None]
@@ -82,7 +82,7 @@ async def views_of(transport: Transport, nodes: Sequence[Address]) -> list[View]
 async def pages_of(
     transport: Transport, nodes: Sequence[Address], number: ConfigNumber
 ) -> list[Page]:
-    """What each of these nodes knows of one configuration, of those that answer."""
+    """Return what each responding node knows about one configuration."""
 
     async def ask(node: Address) -> Page | None:
         question = encode_page_request(number)

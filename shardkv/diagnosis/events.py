@@ -1,7 +1,7 @@
-"""Finds what has happened in a cluster, by comparing what its nodes say at two moments. Pure.
+"""Derive cluster events by comparing node statuses at two points in time, without I/O.
 
-The same event may be noticed more than once, in different ways. It has the same *key* each time, so
-the log has it once.
+An event may be detected several times and in different ways. It has the same *key* each time, which
+the event log uses for deduplication.
 """
 
 from collections import deque
@@ -12,26 +12,26 @@ from typing import Any, Final, NamedTuple
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Seen
 
 EVENTS_MAX: Final = 500
-"""How many past events a node keeps, for clients that come later."""
+"""The number of past events that a node retains for clients that connect later."""
 
 ONCE: Final = ("leader", "config")
-"""Kinds of events whose texts have a number that never comes again."""
+"""The event kinds whose text is unique, because it contains a number that is never reused."""
 
 ASPECTS: Final = {
     **dict.fromkeys(("silent", "back"), "away"),
     **dict.fromkeys(("full", "roomy"), "room"),
     **dict.fromkeys(("slow", "quick"), "speed"),
 }
-"""What an event says of a node -> which side of it that is about."""
+"""The aspect of a node (reachability, disk space or disk speed) that each state describes."""
 TROUBLES: Final = ("silent", "full", "slow")
 
 Key = tuple[str | int, ...]
 
 
 class Event(NamedTuple):
-    """Something that happened.
+    """A cluster event.
 
-    `kind`: "leader", "leaderless", "config", "shard", "node", "members", "replica" or "disk".
+    `kind` is "leader", "leaderless", "config", "shard", "node", "members", "replica" or "disk".
     """
 
     key: Key
@@ -41,13 +41,13 @@ class Event(NamedTuple):
 
 
 class EventLog:
-    """The last events, numbered from 1.
+    """The most recent events, numbered from 1.
 
-    Several may notice that a node fell silent, each in its own way and a little later. So of a node
-    and its disk only what changes is noted.
+    Several sources may detect that a node is unresponsive, at slightly different times. Node and
+    disk events are therefore recorded only when the state changes.
 
     Args:
-        kept: What the log held before a restart of the node.
+        kept: The events saved before the node restarted.
     """
 
     def __init__(
@@ -57,15 +57,14 @@ class EventLog:
         self.last: int = self._documents[-1]["number"] if self._documents else 0
         self._keys: deque[Key] = deque(maxlen=4 * events_max)
         self._known: dict[Key, None] = {}
-        self._ways: dict[tuple[str, str], str] = {}  # node, aspect -> how it is
+        self._ways: dict[tuple[str, str], str] = {}  # (node, aspect) -> last state
         for document in self._documents:
             if document.get("is") in ASPECTS:
                 self._ways[document["node"], ASPECTS[document["is"]]] = document["is"]
         self._texts = {document["text"] for document in self._documents}
 
     def add(self, events: Iterable[Event], at: str) -> list[Event]:
-        """Add the events that are not known yet, and return them. `at` is when they happened, as
-        people read it."""
+        """Add the events that are new, and return them. `at` is their formatted timestamp."""
         added = []
         for event in events:
             if event.key in self._known or not self._is_new_event(event):
@@ -89,7 +88,7 @@ class EventLog:
 
     def _is_new_event(self, event: Event) -> bool:
         if event.kind in ONCE and event.text in self._texts:
-            return False  # it was noted before the node was started again
+            return False  # The event was recorded before the node restarted.
         what = event.facts.get("is", "")
         if what == "restarted":
             self._ways[event.facts["node"], "away"] = "back"
@@ -100,9 +99,9 @@ class EventLog:
         return before != what if before is not None else what in TROUBLES
 
     def after(self, number: int) -> list[dict[str, Any]]:
-        """The events after `number` that are still kept.
+        """Return the retained events after `number`.
 
-        All that are kept if there was no such number: then it is from before the node's restart.
+        If `number` is beyond the last event, it predates a restart, and all events are returned.
         """
         if number > self.last:
             number = 0
@@ -110,14 +109,14 @@ class EventLog:
 
 
 class LocalGroupView(NamedTuple):
-    """What a node knows about a group from its own replica, without asking anybody."""
+    """What a node knows about a group from its own replica."""
 
     gid: int
     term: int
     leader: str
     stopped: str
     voters: tuple[str, ...] = ()
-    membership_at: int = 0  # the index of the entry that made them voters
+    membership_at: int = 0  # the index of the membership entry
 
 
 def local_events(
@@ -126,10 +125,10 @@ def local_events(
     config: int,
     before: Mapping[int, LocalGroupView] = MappingProxyType({}),
 ) -> list[Event]:
-    """The events that follow from what the node's own replicas say now.
+    """Return the events implied by the current state of the node's own replicas.
 
     Args:
-        before: What they said last, by their groups.
+        before: The previous state of each replica, by group ID.
     """
     # Wire format: `shardkv status` merges the logs of all nodes by the texts of these events, and a
     # restarted node compares them with the texts that it stored.
@@ -150,17 +149,17 @@ def local_events(
 
 
 def silent_event(node: str, *key: int) -> Event:
-    """A node does not answer any more."""
+    """Return the event for a node that stopped responding."""
     return _node(node, "silent", "is not responding", *key)
 
 
 def back_event(node: str, *key: int) -> Event:
-    """A node that was silent answers."""
+    """Return the event for a node that is responding again."""
     return _node(node, "back", "is responding again", *key)
 
 
 def disk_event(node: str, what: str, *key: int) -> Event:
-    """A node's disk got "full" or "slow", or is "roomy" or "quick" again."""
+    """Return the event for a disk that became "full" or "slow", or "roomy" or "quick" again."""
     words = {
         "full": f"the disk of {node} is full, so the node rejects client writes",
         "roomy": f"the disk of {node} has free space again",
@@ -171,7 +170,7 @@ def disk_event(node: str, what: str, *key: int) -> Event:
 
 
 def events_between(before: Seen, after: Seen) -> list[Event]:
-    """What has happened between two samples of all nodes."""
+    """Return the events between two observations of all nodes."""
     events: list[Event] = []
     for name, now in after.items():
         events += _of_node(name, before.get(name), now, known=name in before)
@@ -231,8 +230,7 @@ def _members(gid: int, voters: Sequence[str], at: int) -> Event:
 
 
 def _of_shards(old: ReplicaStatus, new: ReplicaStatus) -> list[Event]:
-    """The shards whose phase has changed. Those with the same new phase and the same other group
-    share one event."""
+    """Return events for shards whose phase changed, one per new phase and peer group."""
     before = {shard.shard: shard for shard in old.shards}
     moved: dict[tuple[str, int], list[int]] = {}
     for shard in new.shards:
@@ -259,9 +257,7 @@ def _shards(group: ReplicaStatus, phase: str, other: int, shards: list[int]) -> 
 
 
 def _leaderless(gid: int, term: int) -> Event:
-    """Args:
-    term: In which it had one last.
-    """
+    """Return the event for a group whose last known leader was in `term`."""
     return Event(
         ("leaderless", gid, term), "leaderless", f"group {gid} has no leader", {"gid": gid}
     )

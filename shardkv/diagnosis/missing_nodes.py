@@ -1,9 +1,9 @@
-"""Finds out which nodes are missing, while a clerk's operations wait in vain.
+"""Find out in the background which nodes are down while a client's operations are stalled.
 
-An operation must end when its time is over, so that is too late to begin asking. So the clerk says
-when something is wrong, and if operations still wait a moment later (no election takes that long),
-the nodes are asked how they are. What they said stands in the errors of the operations that end.
-One look serves them all, and there is none while operations are answered.
+An operation must fail promptly at its deadline, which is too late to start querying nodes. The
+clerk therefore reports trouble early. If operations are still waiting after a grace period that is
+longer than an election, the nodes are surveyed, and the result is included in the errors of the
+operations that time out. All operations share one survey, and none runs while operations succeed.
 """
 
 import asyncio
@@ -18,17 +18,19 @@ if TYPE_CHECKING:
 
 GRACE_SECONDS: Final = 0.5
 AGAIN_SECONDS: Final = 2.0
-"""The pause between two looks; after each it is twice as long, up to `AGAIN_SECONDS_MAX`: thousands
-of clients may be looking."""
+"""The initial pause between surveys.
+
+It doubles up to `AGAIN_SECONDS_MAX`, because thousands of clients may be surveying.
+"""
 AGAIN_SECONDS_MAX: Final = 10.0
 
 
 class Diagnosis:
-    """What a clerk knows of the cluster's trouble.
+    """A clerk's diagnosis of an outage.
 
     Args:
-        nodes: Whom to ask.
-        lost: Whether anything waits for any configuration at all.
+        nodes: Returns the addresses to query.
+        lost: Returns whether operations are waiting because there is no configuration at all.
     """
 
     def __init__(
@@ -46,19 +48,22 @@ class Diagnosis:
         self._looking: asyncio.Task[None] | None = None
 
     def suspect(self) -> None:
-        """Something is wrong. If it is said again within the grace, or there is no configuration by
-        then, the nodes are asked."""
+        """Report trouble.
+
+        The nodes are surveyed if trouble is reported again within the grace period, or if there is
+        still no configuration after it.
+        """
         self._suspected = True
         if self._looking is None:
             self._looking = self._loop.create_task(self._look())
             self._looking.add_done_callback(self._ended)
 
     def why(self, gid: int | None = None) -> str:
-        """What keeps a group, or any, from serving; "" if nothing does, or it is not known."""
+        """Return why a group (or any group) is unavailable, or "" if it is available or unknown."""
         return "" if self._found is None else self._found.why(gid)
 
     def close(self) -> "list[asyncio.Task[None]]":
-        """Stop; returns what has yet to end."""
+        """Cancel the diagnosis and return the tasks to await."""
         if self._looking is None:
             return []
         self._looking.cancel()
@@ -80,4 +85,4 @@ class Diagnosis:
     def _ended(self, task: "asyncio.Task[None]") -> None:
         self._looking = self._found = None
         if not task.cancelled() and (error := task.exception()) is not None:
-            raise error  # a mistake of ours: let the loop's handler report it
+            raise error  # This is a bug. Let the event loop's exception handler report it.

@@ -1,14 +1,16 @@
-"""Says why a group has no leader, and what to do about it, in one sentence. Pure.
+"""Explain in one sentence why a group has no leader and what to do about it.
 
-The command line, Python's errors, HTTP, the web page and `status` all take the sentence from here.
-It must be true whoever asks, so it is made of what nodes said and of who did not answer:
+This module performs no I/O. The CLI, Python exceptions, the HTTP API, the web UI and `status` all
+use this sentence. It must be true from any client's position, so it is based only on what the nodes
+reported and on which nodes did not respond:
 
-- How many nodes are needed follows from a group's own voters, as its replicas know them. Nodes that
-  hold no voter of it do not count. During a change of voters both majorities are needed.
-- A replica may hear a leader that does not answer whoever asks. Then the group has one, and only
-  the way there is broken, or that node is full.
-- If enough voters answer and none leads, they elect one just now, or do not reach each other.
-- A node whose address nobody knows was not asked. So it is not said to be silent.
+- The quorum size comes from the group's voters as its replicas know them. Other nodes do not count.
+  During joint consensus, both quorums are required.
+- A replica may be in contact with a leader that does not respond to the client. The group then has
+  a leader, and either the path to it is broken or that node is at capacity.
+- If enough voters respond but none leads, an election is in progress or they cannot reach each
+  other.
+- A node with an unknown address was not queried, so it is not reported as unresponsive.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -20,43 +22,44 @@ from shardkv.protocol.admin import MemberStatus, ReplicaStatus, Seen, leader_of
 from shardkv.util.text import name_of, shown
 
 NAMED_MAX: Final = 5
-"""So many nodes, or groups, are named in a sentence; more are counted."""
+"""The maximum number of nodes or groups named in a sentence. The rest are only counted."""
 COMMANDS_MAX: Final = 2
 
 
 class VoterState(Enum):
-    """What is known of a voter."""
+    """The observed state of a voter."""
 
     RUNS = "runs"
-    STARTS = "starts"  # its node answers that it is starting
-    STOPPED = "stopped"  # its node answers, and the replica fell silent or is not there
-    SILENT = "silent"  # its node was asked, and does not answer
-    UNASKED = "unasked"  # nobody knows where its node is
+    STARTS = "starts"  # its node reports that it is starting
+    STOPPED = "stopped"  # its node responds, but the replica is stopped or missing
+    SILENT = "silent"  # its node was queried and did not respond
+    UNASKED = "unasked"  # its node's address is unknown
 
 
 class Outage(NamedTuple):
-    """A group that nobody leads, or whose leader does not answer whoever asks."""
+    """A group that has no leader, or whose leader does not respond to this client."""
 
     gid: int
-    leader: str  # one that other replicas hear; "" if none does
-    voters: tuple[tuple[str, VoterState], ...]  # of the majority that is missing; (): not known
+    leader: str  # the leader that other replicas report; "" if none
+    # the voter set furthest from a quorum; () if unknown
+    voters: tuple[tuple[str, VoterState], ...]
 
     @property
     def needed(self) -> int:
         return len(self.voters) // 2 + 1
 
     def nodes(self, *voices: VoterState) -> list[str]:
-        """The nodes of the voters of which this is known."""
+        """Return the nodes of the voters that are in one of these states."""
         return [node for node, voice in self.voters if voice in voices]
 
 
 def outages(seen: Seen, members: Mapping[int, Sequence[str]]) -> tuple[Outage, ...]:
-    """All groups without a leader that answers.
+    """Return all groups that have no responding leader.
 
     Args:
-        seen: What each node said; None: it was asked, and did not answer.
-        members: The nodes of groups, as far as any node or file still knows them. They count for a
-            group of which no replica answers.
+        seen: The status of each node, or None if it was queried and did not respond.
+        members: The last known nodes of each group, from any node or file. They are used for groups
+            with no responding replica.
     """
     held = {
         replica.gid
@@ -93,13 +96,13 @@ def _outage(gid: int, seen: Seen, members: Sequence[str]) -> Outage:
         if some
     ]
     sets = [_voices(some, newest, seen) for some in both]
-    # The one that is furthest from its majority says what is missing.
+    # Report the voter set that is furthest from its quorum.
     worst = min(sets, key=_spare, default=())
     return Outage(gid, heard.leader if heard is not None else "", worst)
 
 
 def _spare(voters: tuple[tuple[str, VoterState], ...]) -> int:
-    """How many more voters run than are needed; below 0: how many are missing."""
+    """Return the number of running voters minus the quorum size."""
     return sum(voice is VoterState.RUNS for _, voice in voters) - (len(voters) // 2 + 1)
 
 
@@ -119,7 +122,7 @@ def _voices(
 
 
 def _voice_of_node(node: str, seen: Seen) -> VoterState:
-    """What is known of a node, if it has no replica that runs."""
+    """Return the state of a voter, assuming that its node has no running replica."""
     if node not in seen:
         return VoterState.UNASKED
     status = seen[node]
@@ -131,11 +134,11 @@ def _voice_of_node(node: str, seen: Seen) -> VoterState:
 def describe_outages(
     found: Sequence[Outage], commands: Mapping[str, str], groups: Iterable[int] = ()
 ) -> str:
-    """What is wrong with these groups, and what to do; "" if there is none.
+    """Describe the outages and their remedies, or return "" if there are none.
 
     Args:
-        commands: Node -> what starts it, where that is known.
-        groups: All groups there are. If all of them have the same trouble none is named.
+        commands: The command that starts each node, if known.
+        groups: All groups in the cluster. If all have the same problem, none is named.
     """
     told: dict[str, list[int]] = {}
     for outage in found:
@@ -146,10 +149,10 @@ def describe_outages(
 
 
 def describe_no_response(nodes: int, command: str) -> str:
-    """What to say if none of the nodes answers that a cluster had when it was founded.
+    """Describe a cluster in which none of the initial nodes responds.
 
     Args:
-        command: What starts all of them.
+        command: The command that starts all of them.
     """
     if nodes == 1:
         return f"the only node is not responding: start it ({command})"
@@ -193,13 +196,13 @@ def _trouble(outage: Outage, commands: Mapping[str, str]) -> str:
 
 
 def _shortage(outage: Outage, commands: Mapping[str, str]) -> str:
-    """Fewer voters run than are needed, and all were asked."""
+    """Describe an outage in which all voters were queried and fewer than a quorum are running."""
     runs, silent = outage.nodes(VoterState.RUNS), outage.nodes(VoterState.SILENT)
     starting, stopped = outage.nodes(VoterState.STARTS), outage.nodes(VoterState.STOPPED)
     total, missing = len(outage.voters), outage.needed - len(runs)
     if len(runs) + len(silent) == total:
         count = _count(len(runs), total)
-    else:  # a node may answer, and its replica not run
+    else:  # Some node responds, but its replica is not running.
         count = f"{len(runs)} of {total} replicas {'is' if len(runs) == 1 else 'are'} running"
     words = [f"{count}, but a quorum needs {outage.needed}"]
     advice = []
@@ -218,7 +221,7 @@ def _shortage(outage: Outage, commands: Mapping[str, str]) -> str:
 
 
 def _start(silent: Sequence[str], missing: int, commands: Mapping[str, str]) -> str:
-    """Which nodes to start, and how."""
+    """Return which nodes to start, and how."""
     if missing >= len(silent):
         which, wanted = join_names(silent, "and"), len(silent)
     elif missing == 1:
@@ -244,7 +247,7 @@ def _count(answering: int, total: int) -> str:
 
 
 def join_names(names: Sequence[str], word: str) -> str:
-    """`n1`, `n1 or n2`, `n1, n2 or n3`; many are cut."""
+    """Join names as `n1`, `n1 or n2` or `n1, n2 or n3`, truncating long lists."""
     names = [shown(name) for name in names]
     if len(names) > NAMED_MAX:
         return f"{', '.join(names[:NAMED_MAX])} {word} {len(names) - NAMED_MAX} more"

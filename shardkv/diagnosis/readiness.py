@@ -1,19 +1,19 @@
-"""Tells how a node is, for people, probes and load balancers. Pure.
+"""Liveness and readiness of a node, for operators, probes and load balancers.
 
-- *Alive* (`/livez`): the node's event loop runs. That says nothing about its replicas: if a group
-  has no majority, it would only get worse if its nodes were restarted.
-- *Ready* (`/readyz`, `/health`, gRPC's health check): the node runs. It has every replica that it
-  has by the controller's directory. Each of them runs, knows its leader, has applied what the
-  leader had committed a few seconds ago, and lacks only the last few entries that it knows to be
-  committed.
+- *Live* (`/livez`): the node's event loop is running. This ignores the replicas, because restarting
+  the nodes of a group that has lost its quorum would only make things worse.
+- *Ready* (`/readyz`, `/health`, the gRPC health check): the node is running and has every replica
+  that the controller's directory assigns to it. Each replica is running, knows its leader, has
+  applied what the leader had committed a few seconds ago, and lacks only the last few entries that
+  it knows to be committed.
 
-So nodes can be restarted one by one, each when the one before is ready: then no second node of a
-group is stopped while the first one's replica is still to be made anew, or to catch up.
+This makes rolling restarts safe: if each node is restarted only after the previous one is ready, no
+second node of a group stops while the first one's replica is still being re-created or catching up.
 
-A group that loses its leader later, since other nodes are gone, does not make a node unready. That
-would take all nodes of the group from the load balancer, though each of them still serves the keys
-of other groups. So it is a *warning* there. Only a node that hears no leader at all is unready: it
-can serve nobody, whether it is cut off or the others are gone.
+A group that later loses its leader because other nodes are down does not make this node unready,
+and only produces a *warning*. Otherwise the load balancer would drop all of the group's nodes,
+although they still serve other groups. A node that knows no leader at all is unready, because it
+cannot serve any request, whether it is partitioned or the others are down.
 """
 
 from collections.abc import Collection, Sequence
@@ -24,18 +24,21 @@ from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 LAG_ENTRIES_MAX: Final = 5_000
 """A replica that is further behind than this is still catching up, so its node is not ready."""
 OLD_MS: Final = 10_000
-"""Nor is the node ready if a replica's state is older than this. Such a replica cannot say how many
-entries it lacks, since it has not heard of them."""
+"""The maximum age of a ready replica's state.
+
+An older replica cannot tell how many entries it lacks, because it has not heard of them.
+"""
 
 
 def reasons_not_ready(
     status: NodeStatus, owed: Sequence[int] = (), well: Collection[int] = ()
 ) -> list[str]:
-    """What keeps the node from being ready; empty if nothing does.
+    """Return the reasons why the node is not ready, or an empty list if it is.
 
     Args:
-        owed: Groups that should have a replica here and have none; see `Parts.owed`.
-        well: Groups whose replica here was up to date once since the node started.
+        owed: The groups that should have a replica on this node but do not; see `missing_replicas`.
+        well: The groups whose local replica has been up to date at some point since the node
+            started.
     """
     tolerated = [replica.gid for replica in leaderless_replicas(status, well)]
     reasons = []
@@ -64,7 +67,7 @@ def reasons_not_ready(
 
 
 def leaderless_replicas(status: NodeStatus, well: Collection[int]) -> list[ReplicaStatus]:
-    """The replicas that lost their leader through no fault of this node, if others have one."""
+    """Return the once-healthy replicas that lost their leader while other replicas have one."""
     living = [one for one in status.replicas if not one.stopped]
     if not any(one.leader for one in living):
         return []

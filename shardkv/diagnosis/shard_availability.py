@@ -1,10 +1,10 @@
-"""Finds out whether shards are served: by asking for a key, not by counting leaders.
+"""Check whether shards are being served by reading a key instead of counting leaders.
 
-A group may have a leader and serve nobody: its leader may hold none of the group's shards, or
-refuse whatever clients ask. So a group is well if every shard that the newest configuration gives
-it is served by the leader of some group (the one that it comes from, while it moves), and if its
-leader answers a read of one of them. That read is a client's own, linearizable: it shows that a
-majority answers the leader, too.
+A group can have a leader and still be unavailable: the leader may hold none of the group's shards,
+or reject every request. A group therefore counts as healthy only if two conditions hold. Every
+shard that the newest configuration assigns to it is served by some group's leader (the source
+group's, during a migration), and its own leader responds to a read of one of them. That read is an
+ordinary linearizable client read, so it also proves that the leader has a quorum.
 """
 
 import asyncio
@@ -32,20 +32,20 @@ from shardkv.routing import SlotRouting
 from shardkv.types import Answer, Row
 
 SERVED: Final = ("serving", "moving")
-"""Phases in which a shard answers clients."""
+"""The phases in which a shard serves clients."""
 READ_SECONDS: Final = 1.0
 
 
 def shards_served(seen: Seen, gids: Collection[int]) -> frozenset[int]:
-    """The shards that the leader of some group serves, as it says."""
+    """Return the shards that some group's leader reports as served."""
     leaders = [found[1] for gid in gids if (found := leader_of(gid, seen)) is not None]
     return frozenset(s.shard for group in leaders for s in group.shards if s.phase in SERVED)
 
 
 def unserved(config: ShardConfig, seen: Seen) -> Mapping[int, Sequence[int]]:
-    """Group -> those of its shards that nobody serves, for groups that have a leader. Pure.
+    """Return the unserved shards of each group that has a leader.
 
-    Without a leader a group serves nothing, and `majorities` says why.
+    A group without a leader serves nothing, and `quorum_loss.py` explains why.
     """
     served = shards_served(seen, [int(gid) for gid in config.groups])
     found: dict[int, list[int]] = {}
@@ -56,10 +56,10 @@ def unserved(config: ShardConfig, seen: Seen) -> Mapping[int, Sequence[int]]:
 
 
 def missing_here(config: ShardConfig | None, status: NodeStatus) -> Mapping[int, Sequence[int]]:
-    """Group that is led on this node -> those of its shards that it neither serves nor gets. Pure.
+    """Return, for each group led by this node, its shards that are neither served nor arriving.
 
-    This is all that a node can say without asking others. For a moment it is so after each change
-    of the configuration.
+    This is all that a node can determine locally. Shards appear here briefly after each
+    configuration change.
     """
     found: dict[int, Sequence[int]] = {}
     for group in status.replicas:
@@ -72,10 +72,10 @@ def missing_here(config: ShardConfig | None, status: NodeStatus) -> Mapping[int,
 
 
 async def not_served(transport: Transport, config: ShardConfig | None, seen: Seen) -> list[str]:
-    """What groups with a leader do not serve, a sentence each.
+    """Return one sentence for each group that has a leader but is not serving its shards.
 
-    A shard that changes hands is served by nobody for some milliseconds, so whoever gets an answer
-    should look again before telling people.
+    A migrating shard is unavailable for a few milliseconds, so callers should check again before
+    reporting a problem.
     """
     if config is None:
         return []
@@ -107,7 +107,7 @@ async def _read(
     node: str,
     group: ReplicaStatus,
 ) -> str:
-    """Read a key of a shard that the group serves; returns what is wrong, "" if nothing is."""
+    """Read a key from one of the group's shards, and return the problem, or "" on success."""
     status = seen[node]
     own = {shard.shard for shard in group.shards if shard.phase in SERVED}
     if status is None or not own:
@@ -118,7 +118,7 @@ async def _read(
         reply = decode_reply(body)
     except (RpcError, BadFrame) as error:
         if isinstance(error, Refused) and error.code == "PERMISSION_DENIED":
-            return ""  # whoever asks may not read that key: it says nothing of the group
+            return ""  # The caller may not read that key, which says nothing about the group.
         why = str(error)
     else:
         if reply.status is Status.ANSWERED and isinstance(reply.results[0], Row | Denied):
@@ -133,6 +133,6 @@ async def _read(
 
 
 def _key_in(shards: Collection[int], nshards: int) -> bytes:
-    """Some key that lies in one of these shards."""
+    """Return an arbitrary key that maps to one of these shards."""
     routing = SlotRouting(nshards)
     return next(key for number in count() if routing(key := b"%d" % number) in shards)

@@ -1,8 +1,8 @@
-"""Looks at all nodes of a cluster once, and finds out what it lacks.
+"""Survey all nodes of a cluster once to find out what is missing.
 
-Done where something is wrong, or where an operator asks: it costs a few calls a node. Whoever asks
-may know a single address; the others are learned from the nodes that answer, from the last
-configuration that any of them heard of, and from the file that `shardkv up` wrote.
+A survey costs a few RPCs per node, so it runs only after a failure or at an operator's request. The
+caller may know just one address. The others are discovered from the responding nodes, from the
+newest configuration that any of them has, and from the file that `shardkv up` wrote.
 """
 
 import asyncio
@@ -21,23 +21,23 @@ from shardkv.protocol.admin import BadAdmin, NodeStatus, Seen
 from shardkv.protocol.data_directories import HOMES, NodeLocation, NodeLocations
 
 STATUS_SECONDS: Final = 1.0
-"""A node that has not said how it is by then counts as silent."""
+"""The timeout after which a node that has not returned its status counts as unresponsive."""
 
 T = TypeVar("T", bound=tuple[Any, ...])
 
 
 class Survey(NamedTuple):
-    """The cluster at one moment."""
+    """The state of the cluster at one moment."""
 
     seen: Seen
-    """What each node said of itself; None: it does not answer."""
+    """The status of each node, or None if it did not respond."""
     silent: Mapping[str, RpcError]
-    """Who did not answer, and why: nodes, or addresses whose nodes nobody could name."""
+    """The error for each unresponsive node, keyed by name, or by address if the name is unknown."""
     view: View | None
     """The newest configuration that any node knows."""
     homes: tuple[NodeLocation, ...]
     clients: Mapping[str, str] = MappingProxyType({})
-    """Where nodes take clients' calls, as far as is known."""
+    """The known client address of each node."""
 
     @property
     def config(self) -> ShardConfig | None:
@@ -45,14 +45,14 @@ class Survey(NamedTuple):
 
     @property
     def outages(self) -> tuple[Outage, ...]:
-        """The groups that nobody leads, or whose leader does not answer here."""
+        """The groups that have no leader, or whose leader does not respond to this client."""
         return outages(self.seen, members_of(self.view))
 
     def why(self, gid: int | None = None) -> str:
-        """What keeps the cluster from serving, and what to do: one sentence; "" if nothing does.
+        """Return one sentence on why the cluster is unavailable and what to do, or "" if it is not.
 
         Args:
-            gid: Only what concerns this group.
+            gid: If given, consider only this group.
         """
         found = self.outages
         commands = {home.node: home.command for home in self.homes if home.directory}
@@ -64,7 +64,7 @@ class Survey(NamedTuple):
 
 
 def members_of(view: View | None) -> Mapping[int, Sequence[str]]:
-    """The nodes of each group that takes part, by a configuration."""
+    """Return the nodes of each group in the view's configuration."""
     if view is None:
         return {}
     return {int(gid): [str(one.node) for one in view.members(gid)] for gid in view.config.groups}
@@ -73,12 +73,12 @@ def members_of(view: View | None) -> Mapping[int, Sequence[str]]:
 async def survey(
     transport: Transport, addresses: Iterable[str], homes: Iterable[NodeLocation] = ()
 ) -> Survey:
-    """Ask these addresses, then every node that is known to whoever answered.
+    """Query these addresses, then every node that the responding nodes know.
 
-    It takes three times `STATUS_SECONDS` at most.
+    This takes at most three times `STATUS_SECONDS`.
 
     Args:
-        homes: Nodes that the caller knows of.
+        homes: The nodes that the caller already knows.
     """
     known = {home.client: home for home in homes}
     answers = await ask_all(
@@ -93,9 +93,9 @@ async def survey(
         home for found in told.values() if isinstance(found, NodeLocations) for home in found.nodes
     ]:
         if home.client not in known or not known[home.client].directory:
-            known[home.client] = home  # else the caller, or another node, knows better
+            known[home.client] = home  # Otherwise keep the earlier, more complete entry.
     if view is not None and (registered := view.directory.nodes):
-        # A directory, or `cluster.yaml`, may still tell of a node that the cluster has forgotten.
+        # A node's directory or `cluster.yaml` may still list a node that the cluster has forgotten.
         known = {at: home for at, home in known.items() if NodeId(home.node) in registered}
     names = {client: home.node for client, home in known.items()} | {
         client: name
@@ -120,8 +120,8 @@ def build_survey(
     names = {**_by_host(nameless, up), **names}
     silent: dict[str, RpcError] = {}
     for address, error in down.items():
-        # One that belongs to no node, while the nodes are known, is just a wrong address. A node
-        # may have been asked at two, such as `localhost` and 127.0.0.1.
+        # If the nodes are known, an address that matches none of them is simply wrong. A node may
+        # also have been queried at two addresses, such as `localhost` and 127.0.0.1.
         name = names.get(address, "" if names else address)
         if name and name not in up:
             silent[name] = error
@@ -141,9 +141,12 @@ def build_survey(
 
 
 def _by_host(silent: Sequence[str], up: Mapping[str, NodeStatus]) -> dict[str, str]:
-    """The names of nodes at silent addresses that nobody named: where a group has one voter on that
-    host, and that is the only such address there. So a node that was started alone, and has not
-    heard of a configuration, still tells who is missing."""
+    """Infer the node names of unresponsive addresses from their hosts.
+
+    An address is matched if it is the only unresponsive one on its host and exactly one missing
+    voter is on that host. This lets a node that was started alone, without a configuration, still
+    report which nodes are missing.
+    """
     voters = {
         member.node: member.address.rpartition(":")[0]
         for status in up.values()
@@ -163,14 +166,14 @@ def _by_host(silent: Sequence[str], up: Mapping[str, NodeStatus]) -> dict[str, s
 async def ask_all(
     transport: Transport, addresses: Sequence[str], method: str, kind: type[T]
 ) -> dict[str, T | RpcError]:
-    """Put the same question to all addresses at once. It takes `STATUS_SECONDS` at most."""
+    """Send the same request to all addresses concurrently, waiting at most `STATUS_SECONDS`."""
 
     async def ask(address: str) -> T | RpcError:
         try:
             return await answer_of(transport, address, method, kind, seconds=STATUS_SECONDS)
         except RpcError as error:
             return error
-        except BadAdmin as error:  # a node of another version
+        except BadAdmin as error:  # The node runs another version.
             return Unknown(str(error))
 
     found = await asyncio.gather(*(ask(address) for address in addresses))

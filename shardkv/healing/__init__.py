@@ -1,1 +1,1 @@
-"""The cluster mends itself: one node looks at all, and does one step at a time."""
+"""Self-healing: the controller's leader monitors all nodes and repairs one step at a time."""

@@ -1,20 +1,21 @@
-"""Which groups give nodes that have joined their share of the data and of the work (pure).
+"""Automatic scale-out: choose the groups that rebalance data and load onto new nodes.
 
-New groups are founded on the new nodes, and get as many shards as any other. So no replica that is
-there moves, and no majority is ever at risk.
+This module performs no I/O. New groups are created on the new nodes and receive as many shards as
+any other group. No existing replica moves, so no quorum is ever at risk.
 
-- Only active nodes without replicas are used. Growth ends, because it never removes a group and
-  the number of shards limits the number of groups.
-- It takes as many nodes as a group has copies. Fewer are spares: they take the place of nodes that
-  die. So are nodes that lie too close together: three processes of one new machine would hold a
-  share of the shards that its loss takes along.
-- Spares get groups together with others only once one of those is fuller than a limit, by its disk
-  or its loop, and has been for a while (`is_crowded`). One such group alone would relieve nobody
-  who is in it. So as many are founded at once as it takes for the fullest node to hold clearly
-  less, and for no node to hold as much as that one did; if no number does that, none is.
-- The new nodes get as many groups as the fullest of the others has: then all hold equally much.
-- What was cut off is finished: a group that was born and never took part gets its other nodes and
-  its shards.
+- Only active nodes without replicas are used. Scale-out terminates, because it never removes a
+  group and the shard count limits the number of groups.
+- A new group needs as many nodes as the replication factor. Fewer nodes remain spares, which
+  replace nodes that fail. So do nodes that share a failure domain: three processes on one new
+  machine would hold shards that are lost with that machine.
+- Spares form groups together with existing nodes only after one of those has exceeded a disk or
+  event loop threshold for a while (`is_crowded`). A single such group would not relieve any of its
+  members. The planner therefore creates as many groups at once as are needed for the fullest node
+  to hold clearly less, and for no node to hold as much as that node did. If no number of groups
+  achieves this, none is created.
+- New nodes get as many groups as the fullest existing node has, which evens out the load.
+- Interrupted work is resumed: a group that was bootstrapped but never joined gets its remaining
+  nodes and its shards.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -30,17 +31,17 @@ from shardkv.admin.replica_placement import (
 from shardkv.healing.leader_placement import FULL
 
 FULL_DISK: Final = 0.6
-"""From this share on a disk is full enough for others to take a part: what moves needs room."""
+"""The fraction of disk in use at which a node counts as full. Migration itself needs space."""
 EASED: Final = 0.1
-"""So far below the limits a node must be before it no longer counts as full."""
+"""Hysteresis: how far below the thresholds a node must fall to stop counting as full."""
 RELIEF: Final = 0.15
-"""The fullest node must hold so much less afterwards, as a share, or nothing is founded."""
+"""The minimum fraction by which new shared groups must reduce the fullest node's share."""
 SHARED_MAX: Final = 8
-"""The most groups that are founded at once on spares and others."""
+"""The maximum number of groups created at once across spares and existing nodes."""
 
 
 class UnjoinedGroup(NamedTuple):
-    """A group that was born, and has never taken part."""
+    """A group that was bootstrapped but has never joined a configuration."""
 
     gid: int
     nodes: tuple[str, ...]
@@ -55,14 +56,14 @@ def next_groups(
     first_gid: int,
     best: Sequence[Place] = (),
 ) -> tuple[GroupSpec, ...]:
-    """The groups to be founded, or finished.
+    """Return the groups to create or complete on new nodes.
 
     Args:
-        new: The active nodes that hold nothing, or only groups in `begun`.
-        copies: That each group is to have.
-        each: How many groups each new node gets.
-        first_gid: From here on no gid was ever given.
-        best: Where copies would be that are as far apart as all nodes allow; (): unknown.
+        new: The active nodes that hold no replicas, or only replicas of groups in `begun`.
+        copies: The replication factor.
+        each: The number of groups for each new node.
+        first_gid: The start of the range of group IDs that have never been used.
+        best: The best-spread placement that the cluster's nodes allow, or () if unknown.
     """
     free = dict(new)
     sets: list[tuple[tuple[str, ...], list[int]]] = []
@@ -70,7 +71,7 @@ def next_groups(
         home = next((nodes for nodes, _ in sets if set(group.nodes) <= set(nodes)), None)
         if home is None:
             if not set(group.nodes) <= set(free):
-                continue  # it lives among others: somebody wanted it so
+                continue  # The group includes existing nodes, so it was placed deliberately.
             there = [free.pop(node) for node in group.nodes]
             home = (*group.nodes, *pick_spread_nodes(free, copies - len(group.nodes), there))
             free = {node: place for node, place in free.items() if node not in home}
@@ -93,17 +94,17 @@ def next_groups(
 
 
 class NodeUsage(NamedTuple):
-    """How full a node is, in shares."""
+    """A node's disk and event loop utilization, as fractions."""
 
     disk: float = 0.0
-    loop: float = 0.0  # without what it waits for a core: another node there would wait, too
+    loop: float = 0.0  # Excludes waiting for a CPU core, since another node there would wait too.
 
 
 def is_crowded(spare: NodeUsage, others: Iterable[NodeUsage], *, before: bool) -> bool:
-    """Whether one of the others is full, and the emptiest spare clearly less so.
+    """Return whether another node is full and the emptiest spare is clearly less full.
 
     Args:
-        before: Whether it was so at the last look: then it ends only well below the limits.
+        before: The previous result. If True, the thresholds are lowered by `EASED`.
     """
     eased = EASED if before else 0.0
     return any(
@@ -123,14 +124,14 @@ def shared_groups(
     most: int,
     first_gid: int,
 ) -> tuple[GroupSpec, ...]:
-    """Groups on spares and others that relieve the fullest node; () if none do.
+    """Return groups across spares and other nodes that relieve the fullest node, or () if none do.
 
-    Each group holds equally many shards, the new ones, too.
+    All groups, including the new ones, are assumed to own equally many shards.
 
     Args:
-        groups: The nodes of each that has shards.
-        begun: Those with a spare among their nodes are finished.
-        most: The most groups that there are shards for, with those that exist.
+        groups: The nodes of each group that owns shards.
+        begun: Unjoined groups. Those that include a spare are completed.
+        most: The maximum number of groups that the shard count allows, including existing ones.
     """
     places = {**others, **spares}
     count = dict.fromkeys(places, 0)

@@ -1,24 +1,29 @@
-"""The cluster mends itself: the node that leads the controller's group looks, decides and acts.
+"""The self-healing control loop, which runs on the leader of the controller group.
 
-Every node runs a `Healer`; all but one of them only ask themselves once a second whether they lead
-group 0. That one asks every registered node for its beat (`protocol/health.py` says what it costs
-and why), makes a `ClusterView` of the answers, and has `planner.plan` decide. One step a look.
+Every node runs a `Healer`, but all except one only check once a second whether they lead group 0.
+The leader polls every registered node for a heartbeat (`protocol/health.py` explains the cost),
+builds a `ClusterView` from the responses and calls `planner.plan`. It executes at most one step per
+poll.
 
-What must hold, and why it does:
+Invariants:
 
-- *Silence outlives a leadership*, or nobody would ever be dead while leaders change often. Who
-  looks tells the others now and then for how long somebody has been silent. Its successor goes on
-  from there if that was a moment ago and this node does not answer it either; the time between the
-  two does not count. All else that a healer saw dies with its leadership. A look that comes late
-  (this process stood still) counts anew: it was this node that did not listen.
-- *A healer that was deposed without knowing it does no harm.* It leads for at most E beyond its
-  last majority, and whatever it asks for is judged again: a group's leader takes one change at a
-  time through its own log, and a node creates a replica only under an id that the log has given.
-- *Cut off anywhere, nothing is half done for ever.* What is under way is read off from what is
-  there. A learner whose replica nobody made is struck after a while, whoever added it.
-- *Nobody fights.* Steps are the ones that `shardkv ctl` takes (`replica_moves`, `operator`),
-  refused while another change of the group is under way. Which changes are healing's own is known
-  to the healer that began them and to nobody else: a successor lets them end, and undoes none.
+- *A node's downtime survives a leader change.* Otherwise no node would ever be declared dead while
+  leaders change often. The leader periodically tells the other nodes how long each node has been
+  unresponsive. A successor continues from that value if it is recent and the node does not respond
+  to the successor either; the time between the two leaders does not count. All other observations
+  are discarded with the leadership. If a poll is late because this process was paused, the count
+  restarts, since it was this node that was not listening.
+- *A healer that does not know it was deposed does no harm.* It remains leader for at most the
+  maximum election timeout (E) after it last heard from a quorum, and each of its requests is
+  validated again: a group's leader accepts one change at a time through its own log, and a node
+  creates a replica only with an ID that the log assigned.
+- *An interruption never leaves a change permanently half done.* Changes in progress are derived
+  from the observed state. A learner whose replica was never created is removed after a while,
+  regardless of which process added it.
+- *Self-healing does not conflict with operators.* It uses the same steps as `shardkv ctl`
+  (`replica_moves`, `operator`), which are rejected while another change of the group is in
+  progress. Only the healer that started a change knows that it is its own, so a successor lets such
+  changes finish and does not cancel them.
 """
 
 import asyncio
@@ -84,30 +89,33 @@ log = logging.getLogger("shardkv.healing")
 
 LOOK_SECONDS: Final = 1.0
 LATE_SECONDS: Final = 3.0
-"""A look that comes so late was held up here: what it finds says nothing of the others."""
+"""A poll delayed by this much was held up locally, so it says nothing about other nodes."""
 STEP_SECONDS_MAX: Final = 15.0
-"""Longer than any step takes; one that took longer was held up here."""
+"""An upper bound on the duration of a step. A longer step means this process was paused."""
 DONE_MAX: Final = 20
 TELL_SECONDS: Final = 5.0
-"""How often the others hear who is silent, while somebody is."""
+"""How often the leader reports unresponsive nodes to the others, while there are any."""
 INHERIT_SECONDS: Final = 30.0
-"""What was heard longer ago says nothing: the node may have been back."""
+"""The maximum age of an inherited report. After that, the node may have been back in between."""
 RECORD_AFTER_SECONDS: Final = 3.0
-"""How long a new leader waits before it records node states. A controller that `ctl recover` has
-just re-created must first be told the states that its survivor missed."""
+"""How long a new leader waits before it records node states.
+
+A controller that `ctl recover` has just re-created must first receive the states that its survivor
+missed.
+"""
 RECORD_SECONDS: Final = 1.0
-"""The timeout for recording node states. The next look retries."""
+"""The timeout for recording node states. The next poll retries."""
 
 
 class Healer:
-    """`start` it; it looks and acts until `close`.
+    """The self-healing loop of one node, which runs from `start` until `close`.
 
     Args:
-        host: Its replica of the controller's group says whether this node is the one to act.
-        view: The newest configuration and directory known here.
-        own: What this node knows of itself.
-        moving: Whether shards of a group come or go on this node.
-        controller: By which groups on new nodes get shards.
+        host: The Raft host. The healer acts only while the host leads the controller group.
+        view: Returns the newest configuration and directory known to this node.
+        own: Returns this node's local state.
+        moving: Returns whether shards of a group are migrating to or from this node.
+        controller: The client used to assign shards to new groups and to record node states.
     """
 
     def __init__(
@@ -133,9 +141,9 @@ class Healer:
         self._plan = Plan(None, ())
         self._done: deque[str] = deque(maxlen=DONE_MAX)
         self._task: asyncio.Task[None] | None = None
-        self._told_at = float("-inf")  # when this node told the others, or was told
+        self._told_at = float("-inf")  # when this node last sent or received a report
         self._told = SilentNodes(())
-        """What it was told last, until it looks itself."""
+        """The last report received, kept until this node starts polling."""
         serve_heartbeats(transport, host, own, moving)
         transport.serve(HEALTH, rpc_handler(Nothing, self._report))
         transport.serve(SILENT, rpc_handler(SilentNodes, self._hear))
@@ -148,7 +156,7 @@ class Healer:
 
     @property
     def leads(self) -> bool:
-        """Whether this node leads the controller's group, as far as it knows."""
+        """Whether this node believes that it leads the controller group."""
         replica = self._host.replicas.get(CONTROLLER)
         return replica is not None and replica.leads
 
@@ -161,7 +169,7 @@ class Healer:
                 self._watch = None
             await asyncio.sleep(LOOK_SECONDS)
 
-    # Looking
+    # Polling
 
     async def _look(self, view: View) -> None:
         directory = view.directory
@@ -181,7 +189,7 @@ class Healer:
         began, now = now, loop.time()
         watch.looked_at = now
         if not self.leads or now - began > LATE_SECONDS:
-            self._watch = None  # nobody listened here: whoever did not answer was not silent
+            self._watch = None  # This node was not listening, so missing responses prove nothing.
             return
         beats = {
             name: found.beat if isinstance(found, FullBeat) else found
@@ -196,7 +204,8 @@ class Healer:
             led for found in list(beats.values()) if found is not None for led in found.led
         ]:
             for member in (*led.voters, *led.outgoing, *led.learners):
-                beats.setdefault(member.node, None)  # it died before it could register
+                # The node may have died before it could register.
+                beats.setdefault(member.node, None)
         known = {int(gid): bytes(record.uuid) for gid, record in directory.groups.items()}
         wishes = desired_replication(directory)
         wished = {gid: wishes.of(gid) for gid in (CONTROLLER, *view.config.groups)}
@@ -216,7 +225,7 @@ class Healer:
     async def _act(
         self, step: HealingStep, directory: Directory, watch: ClusterObserver, now: float
     ) -> None:
-        """Carry out the step that the look at time `now` decided on."""
+        """Execute the step chosen by the poll at time `now`."""
         loop, nodes = asyncio.get_running_loop(), directory.nodes
         log.info("healing: %s", describe(step))
         if isinstance(step, ReplaceReplica | AddVoters | MoveReplica):
@@ -240,7 +249,7 @@ class Healer:
                 step, self._transport, clients, self._controller, out_of_service(directory)
             )
             self._done.append(describe(step))
-        except (ShardKVError, ShardCtrlerError) as error:  # what became of it the next look shows
+        except (ShardKVError, ShardCtrlerError) as error:  # The next poll shows the outcome.
             log.info("healing: %s: %s", describe(step), error)
             watch.failed_at |= dict.fromkeys(gids_of(step), loop.time())
         watch.looked_at = loop.time()
@@ -250,15 +259,15 @@ class Healer:
     async def _record_states(self, view: View, inferred: Mapping[str, NodeState]) -> None:
         """Record finished drains, reset forgotten nodes and complete the migration.
 
-        This moves nothing, so it also runs while healing is switched off.
+        This moves nothing, so it also runs while self-healing is disabled.
 
         Args:
-            view: The view that was read before the nodes were asked.
+            view: The view that was read before the nodes were polled.
             inferred: The states that the migration assigns.
         """
         seen, policy, observed = self._seen, self._policy, view.directory
         updates = {**inferred, **state_updates(seen)}
-        # The migration has to ask every empty node, so it waits for those that may be restarting.
+        # The migration has to query every empty node, so it waits for those that may be restarting.
         members = {member.node for group in seen.groups for member in group.members}
         migrated = is_migrated(observed) or all(
             node.running
@@ -292,7 +301,7 @@ class Healer:
     async def _tell(
         self, clients: Mapping[str, str], beats: Mapping[str, Beat | None], now: float
     ) -> None:
-        """Tell those who answer for how long others have not."""
+        """Report to the responding nodes how long the others have been unresponsive."""
         silent = [
             SilentNode(node.node, int(node.silent_seconds * 1000))
             for node in self._seen.nodes
@@ -317,7 +326,7 @@ class Healer:
         return Nothing()
 
     async def _ask(self, node: str, client: str) -> Beat | FullBeat | None:
-        """A node's beat; None: it is silent."""
+        """Return a node's heartbeat, or None if it does not respond."""
         if node == self._host.node:
             return full_heartbeat(self._host, self._own(), self._moving)
         found: Beat | FullBeat
@@ -326,11 +335,12 @@ class Healer:
         except Refused as error:
             if is_mismatch(error) or error.code != "UNAVAILABLE":
                 return None
-            return Beat(node, 0, running=0, roomy=1, quick=1, replicas=(), led=())  # it starts
+            # The node is starting.
+            return Beat(node, 0, running=0, roomy=1, quick=1, replicas=(), led=())
         except (RpcError, BadAdmin):
             return None
         name = found.beat.node if isinstance(found, FullBeat) else found.node
-        return found if name == node else None  # else another one has its address now
+        return found if name == node else None  # Another node may have taken over the address.
 
     async def _beat_of(self, client: str) -> Beat | FullBeat:
         try:
@@ -340,26 +350,28 @@ class Healer:
                 raise
         return await answer_of(self._transport, client, BEAT, Beat, seconds=BEAT_SECONDS)
 
-    # Telling
+    # Reporting
 
     @property
     def nodes(self) -> tuple[NodeView, ...]:
-        """How all nodes are, as of the last look; () unless this node is the one that looks."""
+        """The state of all nodes at the last poll, or () if this node is not the active healer."""
         return self._seen.nodes if self._watch is not None and self.leads else ()
 
     def hears(self, node: str) -> bool:
-        """Whether a node answered at the last look; False on nodes that do not look."""
+        """Return whether a node responded to the last poll. Always False on an inactive healer."""
         return any(found.node == node and not found.silent_seconds for found in self.nodes)
 
     def warnings(self) -> tuple[str, ...]:
-        """What `/health` of the node that looks warns of."""
+        """Return the warnings for the active healer's `/health` endpoint."""
         return self.report().at_risk
 
     async def _report(self, _: Nothing) -> HealthReport:
         return self.report()
 
     def report(self) -> HealthReport:
-        """What this node sees and would do; nothing, unless it leads the controller's group."""
+        """Return the observations and plan, which are empty unless this node leads the
+        controller.
+        """
         watch, policy, seen = self._watch, self._policy, self._seen
         grace_ms = int(policy.grace_seconds * 1000)
         if watch is None or not self.leads:

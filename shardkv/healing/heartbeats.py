@@ -1,5 +1,7 @@
-"""Tells the controller's leader how this node and the groups that it leads are
-(`shardkv/protocol/admin.py`)."""
+"""Node heartbeats, which report a node and the groups it leads to the controller's leader.
+
+The messages are defined in `shardkv/protocol/admin.py`.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -24,35 +26,34 @@ from shardkv.protocol.admin import (
 )
 
 SLOW_DISK_SECONDS: Final = 60.0
-"""How long a node is handed no leadership after its disk has held up a group that it led."""
+"""How long a node receives no leadership transfers after its disk stalled a group that it led."""
 
 
 REST_SECONDS: Final = 20.0
-"""How long a node that was started again is handed no leadership back: what made it end may come
-again ..."""
+"""How long a restarted node receives no leadership transfers, since it may crash again."""
 REST_GROWTH: Final = 4
-"""... and so many times longer after each further restart, if it comes soon."""
+"""The factor by which that backoff grows with each further restart in quick succession."""
 REST_SECONDS_MAX: Final = 1800.0
 
 
 def restart_backoff_seconds(restarts: int) -> float:
-    """For how long a node rests that was started again so many times lately; 0: it was not."""
+    """Return the leadership backoff after this many recent restarts, or 0 if there were none."""
     if not restarts:
         return 0.0
     return min(REST_SECONDS * REST_GROWTH ** min(restarts - 1, 10), REST_SECONDS_MAX)
 
 
 class LocalNodeState(NamedTuple):
-    """What a node knows of itself besides its replicas."""
+    """The node-level state that is included in a heartbeat."""
 
     boot: int
     running: bool = True
     roomy: bool = True
     work: Work = Work(0, 0, "", ())
     rested: bool = True
-    new: bool = False  # it never held a replica
+    new: bool = False  # The node has never held a replica.
     location: str = ""
-    filled: float = 0.0  # the share of its disk that is taken
+    filled: float = 0.0  # the fraction of the disk in use
 
 
 def serve_heartbeats(
@@ -61,10 +62,10 @@ def serve_heartbeats(
     own: Callable[[], LocalNodeState],
     moving: Callable[[int], bool],
 ) -> None:
-    """Answer the controller's leader.
+    """Register the heartbeat handlers that the controller's leader calls.
 
     Args:
-        moving: Whether shards of a group come or go.
+        moving: Returns whether shards of a group are migrating.
     """
 
     async def answer(_: Nothing) -> Beat:
@@ -78,13 +79,13 @@ def serve_heartbeats(
 
 
 def full_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> FullBeat:
-    """The same, how busy the node is, and where."""
+    """Return a heartbeat extended with the node's load and location."""
     filled = round(1000 * own.filled)
     return FullBeat(make_heartbeat(host, own, moving), own.work, int(own.new), own.location, filled)
 
 
 def make_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool]) -> Beat:
-    """A node's sign of life, from what it knows by itself."""
+    """Build a heartbeat from local state."""
     now = asyncio.get_running_loop().time()
     replicas = [replica for _, replica in sorted(host.replicas.items())]
     slow_at = max((replica.core.slow_disk_at for replica in replicas), default=float("-inf"))

@@ -1,29 +1,31 @@
-"""Which node leads which groups (pure).
+"""Leader placement: choose which node leads each group. This module performs no I/O.
 
-What comes to one node in one turn of its loop shares a write of the log, a message to each follower
-and one back. So several groups on the same nodes, a *crew* here, cost little more than one if one
-node leads them all: their *home*. Led from three nodes, they cost three such rounds.
+All requests that reach a node in one event loop iteration share one WAL write and one round trip to
+each follower. Several groups on the same set of nodes (a *crew*) therefore cost little more than
+one group if a single node (their *home*) leads them all. With three different leaders, they cost
+three such rounds.
 
-But a node computes on one loop. Once that is full, three leaders do more than one: of gets two and
-a half times as much, of puts little. So it depends on the load:
+However, a node runs on one event loop. Once that is saturated, three leaders outperform one: by a
+factor of 2.5 for gets, and slightly for puts. Placement therefore depends on load:
 
-- A crew whose nodes are all together less busy than half a loop gathers at the node that leads most
-  of its groups already. There is no other home than where most are now: a node that returns is not
-  given back what it led before.
-- If a loop is nearly full, its node hands on the group by which that gains most.
-- In between everything stays as it is.
-- Crews of different nodes are spread: no node is the home of two more than another that could be.
-  A crew only goes where the loop stays half empty.
+- Consolidation: if the combined load of a crew's nodes is below half of one event loop, its leaders
+  move to the node that already leads most of its groups. There is no fixed preferred leader, so a
+  node that returns does not get its previous groups back.
+- Relief: if an event loop is nearly saturated, its node transfers the group that gives the largest
+  improvement.
+- Between these thresholds, nothing moves.
+- Spreading: no node is the home of two more crews than another eligible node. A crew moves only to
+  a node whose event loop stays at most half busy.
 
-These end, whatever the load, as long as it does not change. Let P be the sum over all nodes of the
-square of what they are busier than `CALM`. A full node hands a group on only if both end up less
-busy than it was, by `GAIN` at least: that lowers P. Gathering and spreading leave the node that
-takes groups at `CALM` or below, so they never raise P. Between two steps that lower it, gathering
-lowers the number of groups that are not at home, and spreading, which only moves whole crews,
-lowers the sum of the squares of the numbers of crews by two at least.
+Under any constant load, these rules terminate. Let P be the sum over all nodes of the squared load
+in excess of `CALM`. Relief happens only if both nodes end up at least `GAIN` less busy than the
+saturated node was, which lowers P. Consolidation and spreading leave the receiving node at or below
+`CALM`, so they never raise P. Between two steps that lower P, consolidation reduces the number of
+groups that are not at their home, and spreading, which moves only whole crews, reduces the sum of
+the squared crew counts by at least 2.
 
-Nodes of one machine share its cores. Where a full loop also waits for cores, its neighbours would
-take no less time for the work.
+Nodes on one machine share its CPU cores. If a saturated event loop is also waiting for a core,
+another node on that machine would be no faster.
 """
 
 from collections import Counter
@@ -33,22 +35,22 @@ from typing import Final, NamedTuple
 from shardctrler.types import CONTROLLER
 
 FULL: Final = 0.75
-"""From this share of its time on a loop is nearly full."""
+"""The utilization at which an event loop counts as nearly saturated."""
 CALM: Final = 0.5
-"""Up to this share one loop does all that a crew's nodes do together."""
+"""The combined utilization up to which one event loop handles all the work of a crew's nodes."""
 GAIN: Final = 0.1
-"""By so much less busy must both nodes be than the full one was."""
+"""The minimum by which both nodes must end up less busy than the saturated node was."""
 CROWDED: Final = 0.1
-"""A loop that waits for a core for this share of its time has neighbours that need them, too."""
+"""The fraction of time spent waiting for a core that indicates CPU contention on the machine."""
 
 
 class LoopLoad(NamedTuple):
-    """How busy a living node is, in shares of its time."""
+    """The event loop utilization of a live node, as fractions of time."""
 
-    busy: float | None  # None: it is of a version that does not say
-    waited: float = 0.0  # for a core
-    machine: str = ""  # "" if it cannot tell
-    fit: bool = True  # with room on its disk, which is quick: it may lead
+    busy: float | None  # None if the node's version does not report it
+    waited: float = 0.0  # time spent waiting for a CPU core
+    machine: str = ""  # "" if unknown
+    fit: bool = True  # eligible to lead: its disk is neither full nor slow
 
 
 class LedGroup(NamedTuple):
@@ -56,13 +58,14 @@ class LedGroup(NamedTuple):
 
     gid: int
     leader: str
-    nodes: frozenset[str]  # of its voters
-    heirs: Mapping[str, int]  # nodes that could lead it at once, and their replicas; none: not now
-    work: float = 0.0  # the leader's share of time that goes into it
+    nodes: frozenset[str]  # the nodes of its voters
+    # the replica ID of each node that could take over now; empty if the leader must stay
+    heirs: Mapping[str, int]
+    work: float = 0.0  # the fraction of the leader's time spent on this group
 
 
 class LeaderTransfers(NamedTuple):
-    """Groups that one node is to lead, from now on."""
+    """Groups whose leadership should move to one node."""
 
     to: str
     groups: tuple[LedGroup, ...]
@@ -72,10 +75,10 @@ class LeaderTransfers(NamedTuple):
 def next_leader_transfers(
     groups: Sequence[LedGroup], loops: Mapping[str, LoopLoad]
 ) -> LeaderTransfers | None:
-    """What is to be handed on next; None if everything is where it should be, or cannot go there.
+    """Return the next leadership transfers, or None if none is needed or possible.
 
     Args:
-        loops: Of the nodes that live.
+        loops: The load of each live node.
     """
     crews: dict[frozenset[str], list[LedGroup]] = {}
     for group in groups:
@@ -91,7 +94,7 @@ def next_leader_transfers(
 
 
 def _busy(nodes: frozenset[str], loops: Mapping[str, LoopLoad]) -> float | None:
-    """How busy the living of these nodes are together; None if one does not say."""
+    """Return the combined load of the live nodes, or None if one of them does not report it."""
     total = 0.0
     for node in nodes:
         loop = loops.get(node)
@@ -103,7 +106,7 @@ def _busy(nodes: frozenset[str], loops: Mapping[str, LoopLoad]) -> float | None:
 
 
 def _relief(groups: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> LeaderTransfers | None:
-    """What a full node hands on: of all that gains, what gains most."""
+    """Return the transfer that relieves a saturated node the most."""
     best: tuple[float, LeaderTransfers] | None = None
     for group in groups:
         loop = loops.get(group.leader)
@@ -128,8 +131,10 @@ def _share_cores(one: LoopLoad, other: LoopLoad) -> bool:
 
 
 def _gathering(crew: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> LeaderTransfers | None:
-    """What brings a crew's groups to their home. The controller's comes last: with it goes whoever
-    decides this."""
+    """Return the transfers that consolidate a crew's leaders on its home.
+
+    The controller group moves last, because the active healer moves with it.
+    """
     busy = _busy(crew[0].nodes, loops)
     if busy is None or busy > CALM:
         return None
@@ -156,7 +161,7 @@ def _is_fit(node: str, loops: Mapping[str, LoopLoad]) -> bool:
 def _spreading(
     crews: Sequence[Sequence[LedGroup]], loops: Mapping[str, LoopLoad]
 ) -> LeaderTransfers | None:
-    """The crew that goes to another home, so that crews are spread; that of the controller last."""
+    """Return the transfers that spread crews more evenly, moving the controller's crew last."""
     homes = [(crew, crew[0].leader) for crew in crews if len({group.leader for group in crew}) == 1]
     count = Counter(home for _, home in homes)
     best: tuple[int, LeaderTransfers] | None = None
@@ -170,7 +175,7 @@ def _spreading(
 
 
 def _takers(crew: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> Iterator[str]:
-    """The nodes that could lead all groups of a crew, and stay calm."""
+    """Yield the nodes that could lead all of a crew's groups without exceeding `CALM`."""
     work = sum(group.work for group in crew)
     for node in sorted(crew[0].heirs):
         busy = loops[node].busy

@@ -1,8 +1,7 @@
-"""Measures how busy a node's loop is, and with which groups.
+"""Measure a node's event loop utilization and attribute it to groups.
 
-Raft, the store and the connections of a node all run on one loop, so one core is what a node can
-use at most. How much of it is in use decides whether one node can lead several groups
-(`leader_placement.py`).
+Raft, the store and all connections of a node run on one event loop, so a node can use at most one
+core. Its utilization determines whether it can lead several groups (`leader_placement.py`).
 """
 
 from collections import deque
@@ -14,16 +13,16 @@ from typing import Final, NamedTuple
 from shardkv.protocol.admin import GroupWork, Work
 
 WINDOW_SECONDS: Final = 10.0
-"""A share is that of so much time at most."""
+"""The maximum window over which utilization is averaged."""
 _SCHEDULED: Final = Path("/proc/thread-self/schedstat")
 _BOOT: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class ThreadTimes(NamedTuple):
-    """What a thread has spent since it began, in seconds."""
+    """A thread's cumulative CPU time and scheduler wait time, in seconds."""
 
     computing: float
-    waiting: float = 0.0  # ready, and without a core
+    waiting: float = 0.0  # runnable, but waiting for a core
 
 
 class _Sample(NamedTuple):
@@ -33,12 +32,12 @@ class _Sample(NamedTuple):
 
 
 class LoadMeter:
-    """Tells how busy the loop was lately. It keeps no time of its own: each question is a sample.
+    """A meter for recent event loop utilization. It has no timer; each query takes a sample.
 
     Args:
-        spent: What the loop's thread has spent.
-        asked: How many operations each group that runs here was asked for, since the start.
-        machine: Tells this machine from others.
+        spent: Returns the times of the event loop's thread.
+        asked: Returns the cumulative operation count of each local group.
+        machine: The ID of this machine.
     """
 
     def __init__(
@@ -48,14 +47,14 @@ class LoadMeter:
         self._samples: deque[_Sample] = deque()
 
     def now(self, now: float) -> Work:
-        """The present shares; none before the second question.
+        """Return the current utilization, which is zero until there are two samples.
 
         Args:
-            now: Loop seconds.
+            now: The current time in seconds.
         """
         samples, sample = self._samples, _Sample(now, self._spent(), self._asked())
         if samples and samples[-1].at < now - WINDOW_SECONDS:
-            samples.clear()  # nobody asked for a while: that was not lately
+            samples.clear()  # All samples are older than the window.
         while len(samples) > 1 and samples[1].at <= now - WINDOW_SECONDS:
             samples.popleft()
         samples.append(sample)
@@ -86,16 +85,16 @@ def _thousandths(share: float) -> int:
 
 
 def current_thread_times() -> ThreadTimes:
-    """What the thread that asks has spent."""
+    """Return the times of the calling thread."""
     try:
         computing, waiting, _ = _SCHEDULED.read_text().split()
-    except (OSError, ValueError):  # another system, or a kernel that does not count
+    except (OSError, ValueError):  # not Linux, or a kernel without scheduler statistics
         return ThreadTimes(thread_time())
     return ThreadTimes(int(computing) / 1e9, int(waiting) / 1e9)
 
 
 def machine_id() -> str:
-    """The same in every process of this machine, in containers too; "" where nothing tells."""
+    """Return an ID shared by all processes and containers on this machine, or "" if unavailable."""
     try:
         return _BOOT.read_text().strip()
     except OSError:

@@ -1,6 +1,7 @@
-"""What the healer has seen, and for how long it has been so (pure).
+"""The healer's observations, and how long each condition has lasted.
 
-`ClusterObserver.view` makes of one look at all nodes what `planner.py` decides by.
+`ClusterObserver.view` turns one poll of all nodes into the input of `planner.py`. This module
+performs no I/O.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -16,22 +17,22 @@ from shardkv.healing.planner import ClusterView, GroupView, GrowthView, HealPoli
 from shardkv.protocol.admin import Beat, FullBeat, LedGroup, MemberStatus
 
 BEAT_SECONDS: Final = 0.8
-"""A node that has not answered by then is silent in this look."""
+"""The heartbeat timeout, after which a node counts as unresponsive in this poll."""
 HEARD_SECONDS: Final = 2.0
-"""A group's leader hears a replica that answered it within this time."""
+"""A replica is in contact with its leader if it has responded within this time."""
 SHUN_SECONDS: Final = 60.0
-"""How long a node is not chosen again after a replica could not be made there."""
+"""How long a node is not chosen as a target after creating a replica on it failed."""
 REST_SECONDS: Final = 5.0
-"""How long a group is left alone after a step for it failed, so that others need not wait."""
+"""The backoff for a group after a step failed, so that it does not block other groups."""
 
 
 class StartedChange(NamedTuple):
-    """A change of members that this healer began."""
+    """A membership change that this healer started."""
 
     to: tuple[str, ...]
-    leaving: tuple[int, ...]  # the replicas whose places are taken
-    next_id: int  # the newcomers' ids are not below it
-    spreads: bool = False  # it moves a replica that lives
+    leaving: tuple[int, ...]  # the replicas being replaced
+    next_id: int  # a lower bound on the new replicas' IDs
+    spreads: bool = False  # whether the change moves a live replica
 
 
 class _Leader(NamedTuple):
@@ -41,7 +42,7 @@ class _Leader(NamedTuple):
 
 
 class ClusterObserver:
-    """What one leadership of the controller's group has seen. It dies with it."""
+    """The observations of one leadership of the controller group, discarded when it ends."""
 
     def __init__(self, now: float) -> None:
         self.began = now
@@ -50,18 +51,22 @@ class ClusterObserver:
         self.orphans_since: dict[int, float] = {}
         self.wiped_since: dict[int, tuple[tuple[int, ...], float]] = {}
         self.ours: dict[int, StartedChange] = {}
-        self.misplaced: tuple[str, float] = ("", now)  # who should lead more, and since when
+        # the node that should lead more groups, and since when
+        self.misplaced: tuple[str, float] = ("", now)
         self.too_close: tuple[tuple[int, str, str], float] = ((0, "", ""), now)
-        self.newcomers: tuple[tuple[str, ...], float] = ((), now)  # and since when it is these
-        self.crowded_since: float | None = None  # since when there are spares, and others are full
-        self.shunned_at: dict[str, float] = {}  # nodes where a replica was to be, in vain
-        self.failed_at: dict[int, float] = {}  # groups of which a step failed
+        self.newcomers: tuple[tuple[str, ...], float] = ((), now)  # the empty nodes, and since when
+        # since when there have been both spares and a full node
+        self.crowded_since: float | None = None
+        self.shunned_at: dict[str, float] = {}  # when creating a replica last failed on each node
+        self.failed_at: dict[int, float] = {}  # when a step last failed for each group
         self.transferred_at = float("-inf")
-        self.handed_on: dict[int, str] = {}  # to whom healing has last handed each group
-        # When somebody else handed a group on. The controller's may have been put here just now.
+        self.handed_on: dict[int, str] = {}  # the healer's last transfer target for each group
+        # When each group's leadership was last transferred by something other than this healer. The
+        # controller group may have just been transferred here.
         self.placed_at: dict[int, float] = {CONTROLLER: now}
-        self.voters: dict[int, frozenset[str]] = {}  # the nodes of each group at the last look
-        self.left_at: dict[tuple[int, str], float] = {}  # when a running node lost its voter
+        self.voters: dict[int, frozenset[str]] = {}  # each group's voters at the last poll
+        # when a voter was removed from a running node
+        self.left_at: dict[tuple[int, str], float] = {}
         self.looked_at = now
 
     def view(
@@ -75,13 +80,13 @@ class ClusterObserver:
         policy: HealPolicy,
         now: float,
     ) -> ClusterView:
-        """What was seen, with for how long it has been so.
+        """Return the cluster view for one poll, including the duration of each condition.
 
         Args:
-            full: Of the nodes whose version says more.
-            known: The uuid of each group that the controller knows of.
-            wished: How many copies each group that takes part is to have.
-            growth: What new groups are to be like; None: only an operator founds some.
+            full: The extended heartbeats of the nodes whose version sends them.
+            known: The UUID of each group in the controller's directory.
+            wished: The replication factor of each joined group.
+            growth: The parameters for new groups, or None if automatic scale-out is disabled.
             states: The placement state of each registered node.
         """
         for name, found in beats.items():
@@ -89,21 +94,24 @@ class ClusterObserver:
                 self.silent_since.setdefault(name, now - BEAT_SECONDS)
             elif found.running:
                 self.silent_since.pop(name, None)
-            # Else it starts: alive, but one that never gets further is as good as silent.
+            # Otherwise the node is starting. Its timer keeps running, because a node that never
+            # finishes starting is no better than an unresponsive one.
         leaders: dict[int, tuple[str, LedGroup]] = {}
         for name, found in beats.items():
             for led in found.led if found is not None else ():
                 if known.get(led.gid, led.uuid) != led.uuid:
-                    continue  # of a group that was given up, and born again under another uuid
+                    continue  # This leader belongs to a superseded incarnation of the group.
                 best = leaders.get(led.gid)
-                if best is None or led.term > best[1].term:  # of several that think so the latest
+                # The leader with the highest term wins.
+                if best is None or led.term > best[1].term:
                     leaders[led.gid] = (name, led)
         held = {
             name: frozenset(found.replicas)
             for name, found in beats.items()
             if found is not None and found.running
         }
-        # The state protects a node that is out of service, and uncordoning it takes effect at once.
+        # An out-of-service node is protected by its state, and uncordoning takes effect
+        # immediately.
         active = {name for name, state in states.items() if state is NodeState.ACTIVE}
         self.left_at = {which: at for which, at in self.left_at.items() if which[1] in active}
         shares = {
@@ -139,7 +147,7 @@ class ClusterObserver:
         return self._timed(view, policy, now)
 
     def _timed(self, view: ClusterView, policy: HealPolicy, now: float) -> ClusterView:
-        """The same, with for how long it has called for each step that is not taken at once."""
+        """Return the view with how long each delayed step has been called for."""
         to = planner.misplaced(view, policy)
         if to != self.misplaced[0]:
             self.misplaced = to, now
@@ -193,10 +201,10 @@ class ClusterObserver:
         held: Mapping[str, frozenset[tuple[int, int]]],
         now: float,
     ) -> GroupView:
-        """A group, by its leader.
+        """Return the view of a group as reported by its leader.
 
         Args:
-            held: The (gid, replica id) that each running node says it has.
+            held: The (group ID, replica ID) pairs that each running node reports.
         """
         newcomers = [member for member in led.learners if member.replica in led.promote]
         orphans = _missing(led.gid, newcomers, held)
@@ -231,8 +239,11 @@ class ClusterObserver:
         )
 
     def _led_since(self, node: str, led: LedGroup, running: Collection[str], now: float) -> float:
-        """Since when it is this leader. If the one before still runs, and healing has not handed
-        the group on, then somebody did who wanted it there."""
+        """Return when the current leader was first observed, and record manual transfers.
+
+        If the previous leader is still running and the healer did not request the transfer, the
+        transfer is assumed to be deliberate.
+        """
         before = self.leaders.get(led.gid)
         if before is not None and before.node != node:
             ours = self.handed_on.pop(led.gid, "") == node
@@ -247,7 +258,7 @@ class ClusterObserver:
     def _left(
         self, led: LedGroup, running: Collection[str], since: float, now: float
     ) -> tuple[str, ...]:
-        """The nodes that a voter was taken from while they ran, not before `since`."""
+        """Return the nodes whose voter was removed while they were running, at or after `since`."""
         voters = frozenset([member.node for member in led.voters])
         for node in self.voters.get(led.gid, voters) - voters:
             if node in running:
@@ -257,12 +268,12 @@ class ClusterObserver:
         return tuple(sorted([node for gid, node in self.left_at if gid == led.gid]))
 
     def _begun_here(self, led: LedGroup, newcomers: Sequence[MemberStatus]) -> tuple[int, ...]:
-        """Those newcomers that this healer has had added."""
+        """Return the new replicas that this healer added."""
         ours = self.ours.get(led.gid)
         if ours is None:
             return ()
         if not newcomers and not led.outgoing:
-            # It ended, or was never begun: the same one begun anew is somebody else's.
+            # The change finished or never started. An identical later change is not this healer's.
             del self.ours[led.gid]
             return ()
         return tuple(
@@ -276,14 +287,14 @@ class ClusterObserver:
         )
 
     def _orphaned_since(self, gid: int, orphans: Sequence[int], now: float) -> float:
-        """Since when there are newcomers whose replicas nobody has made."""
+        """Return since when the group has had new learners whose replicas were not created."""
         if orphans:
             return self.orphans_since.setdefault(gid, now)
         self.orphans_since.pop(gid, None)
         return now
 
     def _wiped_since(self, gid: int, wiped: tuple[int, ...], now: float) -> float:
-        """Since when these very voters are gone from their nodes."""
+        """Return since when exactly these voters have been missing from their nodes."""
         same, since = self.wiped_since.get(gid, ((), now))
         if wiped != same:
             since = now
@@ -294,7 +305,7 @@ class ClusterObserver:
 def _missing(
     gid: int, members: Sequence[MemberStatus], held: Mapping[str, frozenset[tuple[int, int]]]
 ) -> tuple[int, ...]:
-    """Those replicas that their nodes run, and do not have."""
+    """Return the members whose node is running but does not hold their replica."""
     return tuple(
         [
             member.replica

@@ -1,49 +1,49 @@
-"""What a cluster does next to mend itself: (view, policy) -> the step, or why there is none (pure).
+"""The self-healing planner: a pure function from a cluster view and a policy to the next step.
 
-`healer.py` sees and acts; the decision is made here. The rules, and the reason for each:
+`healer.py` observes the cluster and executes the step. The planner follows these rules:
 
-- A node is DEAD only after a silence without a gap, and never while the leader of a group hears a
-  replica on it: a controller's leader that cannot reach a node does not know that nobody can. After
-  the grace period the replicas of a DEAD node are made anew, each on the living node that holds
-  fewest.
-- A replacement is one change of the group's own log: the new replica comes in as a learner, and the
-  joint step that makes it a voter also takes the dead voter out. So at no moment does the group
-  count more dead voters than before. A replacement begins only while a majority of the group's
-  voters is alive, since without one it could not be committed. Nothing here ever makes a majority
-  smaller.
-- A node may answer and say that it does not hold a replica which its group counts. Then it has lost
-  its data, and came back as a stranger under its old name. That replica never comes back, so there
-  is no grace period: a new one takes its place, on the same node if that has room.
-- Each group has one change at a time, whoever began it. What healing began it also takes back: when
-  the node returns while its successor still catches up, when the successor dies, or when the
-  group's leader does not hear the successor. A change that an operator began is taken back only if
-  it can never end, because the newcomer is dead or was never filled. (Only whoever was given a
-  replica's id fills it, and only once.)
-- A group that has fewer voters than the controller remembers a wish for
-  (`shardctrler/replication_factor.py`) gets more, as nodes come. If nobody has ever said how many,
-  none is added. On the way there the number stays odd, so several may come in at once: a second
-  voter alone would not save the group from standing still when a node is lost, but double the
-  chance of that.
-- Leaderships: a group that is led by a node without room on its disk goes to a node with room, at
-  once. Otherwise `leader_placement.py` says who should lead what. That is done when it has stood
-  for a while, one step at a time, with a pause after it.
-- Copies of a group are kept as far apart as the nodes allow (`shardkv/admin/replica_placement.py`).
-  Whatever makes a replica chooses its node so. A living replica is moved for that only if the
-  controller remembers that somebody wants growth, while all nodes of the group live and none lags,
-  one in the whole cluster at a time. The newcomer has caught up before the joint change that takes
-  the other one out. Each move brings its group's copies further apart and no others closer, so
-  there is an end to them. A node gets more than others have only if the group would not survive the
-  loss of one place else. None goes back where it was just taken from.
-- Only active nodes are given replicas and leaderships (`shardctrler/node_states.py`). There are two
-  exceptions, both to keep data safe and writable: an implicitly drained node takes a missing
-  replica that no active node can take, and a cordoned voter takes over from a leader whose disk is
-  full if no active voter can.
-- Replicas on draining nodes move to active nodes, one at a time, after lost replicas have been
-  replaced. A drain therefore finishes even if the command that started it has died.
-- Empty active nodes get groups of their own (`growth.py`), if the controller remembers that
-  somebody wants that. It is the last thing to be done, and only while every node that holds
-  something lives, no group changes and no shard moves. One or two new nodes are spares, until
-  another node has been full for a while.
+- Failure detection. A node is DEAD only after being continuously unresponsive, and never while some
+  group's leader is in contact with a replica on it, because the controller's leader may be the only
+  node that cannot reach it. After the grace period, each replica of a DEAD node is re-created on
+  the live node that holds the fewest.
+- Replacement. A replacement is one membership change in the group's own log: the new replica joins
+  as a learner, and the joint consensus step that promotes it also removes the dead voter. The
+  number of dead voters therefore never increases. A replacement starts only while a quorum of
+  voters is alive, since it could not be committed otherwise. The planner never shrinks a quorum.
+- Lost data. If a node responds but does not hold a replica that its group lists, the node has lost
+  its data and returned empty under its old name. That replica will never come back, so there is no
+  grace period. A new replica replaces it, on the same node if that has free space.
+- Cancellation. A group has one change at a time, regardless of which process started it. The healer
+  cancels its own change if the old node returns while the new replica is still catching up, if the
+  new node dies, or if the group's leader cannot reach the new node. It cancels an operator's change
+  only if that can never finish, because the new node is dead or its replica was never created.
+  (Only the process that was assigned a replica ID creates that replica, and only once.)
+- Replication factor. A group with fewer voters than its replication factor
+  (`shardctrler/replication_factor.py`) gets more as nodes become available. If no factor is set,
+  none is added. Intermediate voter counts stay odd, so several voters may be added at once: a
+  second voter alone would not let the group survive a node failure, but would double the chance of
+  an outage.
+- Leadership. If a leader's disk is full, leadership moves immediately to a node with free space.
+  Otherwise `leader_placement.py` chooses the leaders. Its choice is applied after it has been
+  stable for a while, one step at a time, with a pause after each step.
+- Failure domains. A group's replicas are spread as widely as the nodes allow
+  (`shardkv/admin/replica_placement.py`), and every step that creates a replica chooses its node
+  accordingly. A live replica is moved for this reason only if automatic scale-out is enabled, all
+  of the group's nodes are alive and none lags, and only one at a time in the whole cluster. The new
+  replica catches up before the joint consensus step removes the old one. Each move improves the
+  spread of one group and worsens no other, so the moves terminate. A node is given more replicas
+  than others only if the group could not otherwise survive the loss of one failure domain. A
+  replica is not moved back to a node that it just left.
+- Node states. Only active nodes receive replicas and leadership (`shardctrler/node_states.py`). Two
+  exceptions keep data safe and writable: an implicitly drained node takes a missing replica that no
+  active node can take, and a cordoned voter takes over from a leader whose disk is full if no
+  active voter can.
+- Draining. Replicas on draining nodes move to active nodes, one at a time, after lost replicas have
+  been replaced. A drain therefore finishes even if the command that started it has died.
+- Scale-out. Empty active nodes get their own groups (`growth.py`) if automatic scale-out is
+  enabled. This comes after all repairs, and happens only while every node that holds a replica is
+  alive, no membership is changing and no shard is migrating. One or two new nodes remain spares
+  until another node has been full for a while.
 """
 
 from collections import Counter
@@ -79,7 +79,7 @@ from shardkv.util.text import name_of, named
 
 
 class Health(Enum):
-    """How a node looks to the node that leads the controller's group."""
+    """The health of a node as seen by the controller's leader."""
 
     # Wire format: the CLI and the web UI compare these values.
     ALIVE = "alive"
@@ -89,38 +89,49 @@ class Health(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HealPolicy:
-    """When to act. All times are in seconds."""
+    """The thresholds for self-healing. All times are in seconds."""
 
     heal: bool = True
     grace_seconds: float = 600.0
-    """Silence after which a node's replicas are made anew elsewhere."""
+    """How long a node must be unresponsive before its replicas are re-created elsewhere."""
     suspect_seconds: float = 3.0
     dead_seconds: float = 30.0
-    """Silence after which a node counts as dead, and is chosen for nothing. At most the grace."""
+    """How long a node must be unresponsive to count as dead. The grace period caps this value.
+
+    A dead node is never chosen as a target.
+    """
     orphan_seconds: float = 5.0
-    """How long a learner may lack its replica before it is struck: whoever added it may be
-    about to create it."""
+    """How long a learner may lack its replica before it is removed.
+
+    The process that added the learner may be about to create the replica.
+    """
     changes_max: int = 4
-    """How many groups have a replacement under way at once. Each copies its group's state."""
+    """The maximum number of concurrent replacements. Each one copies its group's state."""
     uneven_seconds: float = 10.0
-    """For how long the same node must have been the one to lead more."""
+    """How long leader placement must choose the same target node before leadership moves."""
     led_seconds: float = 5.0
-    """How long a leader must have led before its group is handed on, or is given more copies.
-    Whoever has just made the group, or brought it back, gives it copies where he wants them."""
+    """How long a leader must have led before its group is transferred or given more replicas.
+
+    This lets the command that just created or recovered the group place its replicas first.
+    """
     by_hand_seconds: float = 600.0
-    """For how long a leadership is left where an operator put it, or the group itself; and a
-    replica is not moved back."""
+    """How long the healer respects a leadership transfer made by an operator or the group itself.
+
+    For the same time, a replica is not moved back to a node that it left.
+    """
     transfer_pause_seconds: float = 5.0
-    """How long after leaderships were handed on the next ones are."""
+    """The minimum interval between leadership transfers."""
     close_seconds: float = 10.0
-    """For how long the same replica must have been too close to another before it is moved."""
+    """How long a replica must have needlessly shared a failure domain before it is moved."""
     new_seconds: float = 20.0
-    """For how long the same new nodes must have been there before they get groups: others may be on
-    their way, and an operator may have something else in mind."""
+    """How long the set of new nodes must be stable before they get groups.
+
+    More nodes may be about to join, or an operator may have other plans for them.
+    """
     crowded_seconds: float = 120.0
-    """For how long another node must have been full before spares get groups together with it."""
+    """How long a node must have been full before spares form groups together with it."""
     lag_entries_max: int = 100
-    """A voter that lags behind by more entries is handed no leadership."""
+    """The maximum lag, in entries, of a voter that may receive leadership."""
 
     @property
     def dead_after(self) -> float:
@@ -128,56 +139,57 @@ class HealPolicy:
 
 
 class NodeView(NamedTuple):
-    """A node as it is seen now."""
+    """The observed state of a node."""
 
     node: str
-    silent_seconds: float  # since it was first asked in vain, without a gap; 0: it answered
-    replicas: tuple[tuple[int, int], ...] = ()  # (gid, replica id) that it says it holds
-    roomy: bool = True  # its disk is above the watermark
-    quick: bool = True  # its disk did not hold up a group lately
-    running: bool = True  # False: it is starting or stopping
-    rested: bool = True  # False: it was started again a moment ago, or again and again
-    shunned: bool = False  # making a replica there has failed lately
-    busy: float | None = None  # its loop, as a share of time; None: it does not say
-    waited: float = 0.0  # part of that: for a core
-    machine: str = ""  # alike for nodes of one machine; "" if it cannot tell
+    silent_seconds: float  # continuous time without a response; 0 if the node responded
+    replicas: tuple[tuple[int, int], ...] = ()  # the (group ID, replica ID) pairs it reports
+    roomy: bool = True  # free disk space is above the watermark
+    quick: bool = True  # its disk has not stalled a group recently
+    running: bool = True  # False while it is starting or stopping
+    rested: bool = True  # False during the backoff after a restart
+    shunned: bool = False  # creating a replica on it failed recently
+    busy: float | None = None  # event loop utilization; None if not reported
+    waited: float = 0.0  # the part of `busy` spent waiting for a CPU core
+    machine: str = ""  # the machine ID; "" if unknown
     place: Place = ()
-    filled: float = 0.0  # the share of its disk that is taken
+    filled: float = 0.0  # the fraction of its disk in use
     state: NodeState = NodeState.ACTIVE
 
 
 class GroupView(NamedTuple):
-    """A group as its leader sees it. If it has no leader, only `gid` means anything."""
+    """The state of a group as reported by its leader. Without a leader, only `gid` is valid."""
 
     gid: int
-    leader: str = ""  # the node; "" when nobody known leads
+    leader: str = ""  # the leader's node; "" if no leader is known
     uuid: bytes = b""
-    led_seconds: float = 0.0  # how long this leader of this term has been seen
+    led_seconds: float = 0.0  # how long this leader has been observed in this term
     voters: tuple[MemberStatus, ...] = ()
     outgoing: tuple[MemberStatus, ...] = ()
     learners: tuple[MemberStatus, ...] = ()
     promote: tuple[int, ...] = ()  # learners that become voters once they have caught up
     leaving: tuple[int, ...] = ()  # voters that leave in the same step
     next_id: int = 0
-    settled: bool = True  # its membership is committed, and no leadership is being handed over
-    moving: bool = False  # shards come or go
-    lags: tuple[tuple[str, int], ...] = ()  # (follower's node, entries that it lacks)
-    heard: tuple[str, ...] = ()  # nodes whose replica answered the leader lately
-    silent: tuple[tuple[str, float], ...] = ()  # (node, seconds since it answered the leader)
-    ours: tuple[int, ...] = ()  # learners that healing added, not the operator
-    resting: bool = False  # a step for this group failed a moment ago
+    settled: bool = True  # membership is committed and no leadership transfer is in flight
+    moving: bool = False  # shards are migrating
+    lags: tuple[tuple[str, int], ...] = ()  # (follower's node, lag in entries)
+    heard: tuple[str, ...] = ()  # nodes whose replica responded to the leader recently
+    silent: tuple[tuple[str, float], ...] = ()  # (node, seconds since its last response)
+    ours: tuple[int, ...] = ()  # learners added by this healer
+    resting: bool = False  # a step for this group failed recently
     orphan_seconds: float = 0.0  # how long a learner has been seen without its replica
-    wiped: tuple[int, ...] = ()  # voters whose running node says that it does not hold them
-    wiped_seconds: float = 0.0  # for how long it has been the same voters
-    wished: int = 0  # the voters that it is to have; 0: nobody has said, or it takes no part
-    work: float = 0.0  # the share of its leader's time that goes into it
-    placed_seconds: float = float("inf")  # since somebody else handed it to its leader
-    spreads: bool = False  # the change under way takes no dead voter out, but moves one
+    wiped: tuple[int, ...] = ()  # voters whose node is running but does not hold them
+    wiped_seconds: float = 0.0  # how long `wiped` has been unchanged
+    wished: int = 0  # the replication factor; 0 if none is set or the group has not joined
+    work: float = 0.0  # the fraction of the leader's time spent on this group
+    placed_seconds: float = float("inf")  # time since a transfer not made by the healer
+    # the change in progress moves a live voter instead of replacing a dead one
+    spreads: bool = False
     left: tuple[str, ...] = ()  # active, running nodes whose voter was removed recently
 
     @property
     def changing(self) -> bool:
-        """Whether a change of members is under way."""
+        """Whether a membership change or leadership transfer is in progress."""
         return bool(self.outgoing or self.promote or self.leaving) or not self.settled
 
     @property
@@ -186,27 +198,27 @@ class GroupView(NamedTuple):
 
 
 class GrowthView(NamedTuple):
-    """What matters for groups on new nodes."""
+    """The inputs for automatic scale-out."""
 
-    copies: int  # that each is to have
-    number: int  # of the configuration
-    shards: int  # of the cluster
-    taking_part: frozenset[int]  # gids that have shards, or could
-    known: frozenset[int]  # gids that have ever taken part
+    copies: int  # the replication factor for new groups
+    number: int  # the configuration number
+    shards: int  # the cluster's shard count
+    taking_part: frozenset[int]  # the groups in the current configuration
+    known: frozenset[int]  # the groups that have ever joined
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterView:
-    """All that the decision depends on."""
+    """The complete input of the planner."""
 
     nodes: tuple[NodeView, ...]
     groups: tuple[GroupView, ...]
-    uneven_seconds: float = 0.0  # for how long `misplaced` has named the same node
-    since_transfer: float = float("inf")  # seconds since a leadership was handed on
-    growth: GrowthView | None = None  # None: only an operator founds groups
-    new_seconds: float = 0.0  # for how long `newcomers` has named the same nodes
-    crowded_seconds: float | None = None  # for how long `crowded` has been so; None: it is not
-    close_seconds: float = 0.0  # for how long `poorly_spread_group` has named the same move
+    uneven_seconds: float = 0.0  # how long `misplaced` has returned the same node
+    since_transfer: float = float("inf")  # seconds since the last leadership transfer
+    growth: GrowthView | None = None  # None if automatic scale-out is disabled
+    new_seconds: float = 0.0  # how long `newcomers` has returned the same nodes
+    crowded_seconds: float | None = None  # how long `crowded` has been true; None if it is false
+    close_seconds: float = 0.0  # how long `poorly_spread_group` has returned the same move
 
     def node(self, name: str) -> NodeView | None:
         return next((node for node in self.nodes if node.node == name), None)
@@ -216,46 +228,46 @@ class ClusterView:
 
 
 class ReplaceReplica(NamedTuple):
-    """Have `to` take the place of a dead node's replica."""
+    """A step that replaces a lost replica with a new one on `to`."""
 
     gid: int
     leader: str
     dead: str
-    replica: int  # the dead one
+    replica: int  # the ID of the lost replica
     to: str
 
 
 class AddVoters(NamedTuple):
-    """Give a group more voters, on these nodes."""
+    """A step that adds voters to a group on the given nodes."""
 
     gid: int
     leader: str
     to: tuple[str, ...]
-    wished: int  # the number that it is to have in the end
+    wished: int  # the replication factor
 
 
 class AbortChange(NamedTuple):
-    """Take back a change whose learners have not caught up."""
+    """A step that cancels a membership change whose learners have not caught up."""
 
     gid: int
     leader: str
     replicas: tuple[int, ...]
     reason: str
-    blamed: str = ""  # the node where it came to nothing; "" if none is to blame
+    blamed: str = ""  # the node that caused the failure; "" if none did
 
 
 class LeaderTransfer(NamedTuple):
-    """Hand a leadership on."""
+    """A step that transfers the leadership of one group."""
 
     gid: int
     leader: str
     to: str
-    replica: int  # of `to`
+    replica: int  # the replica ID on `to`
     reason: str
 
 
 class GatherLeaders(NamedTuple):
-    """Hand several leaderships on to one node, all at once."""
+    """A step that transfers the leadership of several groups to one node concurrently."""
 
     to: str
     transfers: tuple[LeaderTransfer, ...]
@@ -263,21 +275,21 @@ class GatherLeaders(NamedTuple):
 
 
 class MoveReplica(NamedTuple):
-    """Move a replica that is not lost: off a draining node, or away from the group's others."""
+    """A step that moves a replica off a draining node or out of a shared failure domain."""
 
     gid: int
     leader: str
     away: str
-    replica: int  # of `away`
+    replica: int  # the replica ID on `away`
     to: str
     reason: str
 
 
 class CreateGroups(NamedTuple):
-    """Found groups on new nodes, and give them shards."""
+    """A step that creates groups on new nodes and assigns shards to them."""
 
     groups: tuple[GroupSpec, ...]
-    number: int  # the configuration that this was decided by
+    number: int  # the configuration on which the decision was based
 
 
 HealingStep: TypeAlias = (
@@ -292,7 +304,7 @@ HealingStep: TypeAlias = (
 
 
 def gids_of(step: HealingStep) -> tuple[int, ...]:
-    """The groups that a step is about."""
+    """Return the groups that a step affects."""
     if isinstance(step, GatherLeaders):
         return tuple([transfer.gid for transfer in step.transfers])
     if isinstance(step, CreateGroups):
@@ -301,15 +313,14 @@ def gids_of(step: HealingStep) -> tuple[int, ...]:
 
 
 class Plan(NamedTuple):
-    """The next step, if there is one, and a sentence for each thing that is not as it should be."""
+    """The next step, if any, and one line for each problem that the planner found."""
 
     step: HealingStep | None
     why: tuple[str, ...]
 
 
 def health(node: NodeView, view: ClusterView, policy: HealPolicy) -> Health:
-    """How a node counts. It is not dead while a group's leader hears it,
-    whoever cannot reach it."""
+    """Classify a node. It is never dead while some group's leader is in contact with it."""
     if node.silent_seconds < policy.suspect_seconds:
         return Health.ALIVE
     if node.silent_seconds < policy.dead_after or heard_by(node.node, view):
@@ -318,43 +329,43 @@ def health(node: NodeView, view: ClusterView, policy: HealPolicy) -> Health:
 
 
 def heard_by(node: str, view: ClusterView) -> tuple[int, ...]:
-    """The groups whose leaders hear a node, even if the controller's leader does not."""
+    """Return the groups whose leaders are in contact with a node."""
     return tuple(group.gid for group in view.groups if group.leader and node in group.heard)
 
 
 def plan(view: ClusterView, policy: HealPolicy) -> Plan:
-    """What to do next."""
+    """Return the next self-healing step and the reasons behind it."""
     return _Planner(view, policy).plan()
 
 
 def misplaced(view: ClusterView, policy: HealPolicy) -> str:
-    """The node that should lead more than it does, patience apart; "" if none should."""
+    """Return the node that should lead more groups, ignoring delays, or "" if there is none."""
     step = _Planner(view, policy).settling(ready=False)
     return "" if step is None else step.to
 
 
 def newcomers(view: ClusterView, policy: HealPolicy) -> tuple[str, ...]:
-    """The nodes that could get groups of their own now; () while anything else is to be done."""
+    """Return the nodes that could get their own groups now, or () while other work is pending."""
     return _Planner(view, policy).newcomers()
 
 
 def crowded(view: ClusterView, policy: HealPolicy, *, before: bool) -> bool:
-    """Whether there are spares, and another node is full.
+    """Return whether there are spares while another node is full.
 
     Args:
-        before: Whether it was so at the last look.
+        before: The result at the previous poll.
     """
     return _Planner(view, policy).crowded(before=before)
 
 
 def poorly_spread_group(view: ClusterView, policy: HealPolicy) -> tuple[int, str, str]:
-    """The group whose copies could be further apart, and from where to where one should go."""
+    """Return (group ID, source, target) of a move that improves spread, or (0, "", "") if none."""
     step = _Planner(view, policy).farther()
     return (0, "", "") if step is None else (step.gid, step.away, step.to)
 
 
 def leader_counts(view: ClusterView) -> dict[str, int]:
-    """How many groups each node leads."""
+    """Return the number of groups that each node leads."""
     counts = dict.fromkeys((node.node for node in view.nodes), 0)
     for group in view.groups:
         if group.leader in counts:
@@ -363,7 +374,7 @@ def leader_counts(view: ClusterView) -> dict[str, int]:
 
 
 def describe(step: HealingStep) -> str:
-    """A step in words."""
+    """Return a human-readable description of a step."""
     match step:
         case ReplaceReplica(gid, _, dead, _, to):
             return f"replace {name_of(gid)}'s replica on {dead} with a new one on {to}"
@@ -388,7 +399,7 @@ def describe(step: HealingStep) -> str:
 
 
 class _Planner:
-    """One decision. Everything is gone through in order, so the same view gives the same plan."""
+    """One planning pass. Iteration order is fixed, so the same view always gives the same plan."""
 
     def __init__(self, view: ClusterView, policy: HealPolicy) -> None:
         self._view, self._policy = view, policy
@@ -398,12 +409,12 @@ class _Planner:
         # Wire format: `shardkv explain` matches the group or node name that a line starts with, and
         # node names as whole words anywhere in a line.
         self._why: list[str] = []
-        # Found once a look: to find them for each group costs groups x nodes, each second.
+        # Computed once per poll. Doing it per group would cost O(groups x nodes) every second.
         self._living = [node.node for node in view.nodes if node.running and self._alive(node.node)]
         self._active = [node for node in self._living if self._is_active(node)]
         self._best: dict[int, list[Place]] = {}
         self._held = dict.fromkeys(self._nodes, 0)
-        """How many groups have a member on each node."""
+        """The number of groups that have a member on each node."""
         for group in view.groups:
             for name in dict.fromkeys(member.node for member in group.members):
                 if name in self._held:
@@ -439,8 +450,10 @@ class _Planner:
         return Plan(step, tuple(self._why))
 
     def _groups(self) -> Iterator[GroupView]:
-        """The groups that have a leader, since the others cannot be helped from here. A resting one
-        is left out, so that it does not keep the others waiting."""
+        """Yield the groups that have a leader, since self-healing cannot repair the others.
+
+        A group in backoff is skipped so that it does not block the rest.
+        """
         for group in self._view.groups:
             if group.leader and not group.resting:
                 yield group
@@ -461,7 +474,7 @@ class _Planner:
         return self._health.get(node) is Health.DEAD
 
     def _is_gone(self, node: str) -> bool:
-        """Whether a node has been silent for the whole grace period, and is dead."""
+        """Return whether a node is dead and has been unresponsive for the whole grace period."""
         silent = self._nodes[node].silent_seconds if node in self._nodes else 0.0
         return self._dead(node) and silent >= self._policy.grace_seconds
 
@@ -489,8 +502,7 @@ class _Planner:
             self._why.append(f"{node.node} is draining: {held} replica{'s'[: held != 1]} left")
 
     def _could_be_replaced(self, node: NodeView) -> bool:
-        """Whether a group that has a leader has a voter on the node: only such a
-        voter can be replaced."""
+        """Return whether the node holds a voter of a group with a leader, which can be replaced."""
         return any(
             member.node == node.node
             for group in self._view.groups
@@ -512,7 +524,7 @@ class _Planner:
             if group.wished:
                 places = len(voters.union(self._free(group)))
                 lack = under_replication_warning(group.gid, len(voters), group.wished, places)
-                self._why.append(lack.partition(": `")[0])  # what is done about it is said here
+                self._why.append(lack.partition(": `")[0])  # Drop the advice to run `ctl plan`.
             elif risk := too_few_voters_warning(len(voters), len(voters.union(self._active))):
                 more = self._least_loaded(group) or "NODE"
                 self._why.append(
@@ -520,9 +532,9 @@ class _Planner:
                 )
 
     def _report_colocated(self, group: GroupView) -> None:
-        """Warn where the loss of one place would stop a group, and need not."""
+        """Warn if a group has an avoidable single point of failure."""
         if len(group.voters) < COPIES or group.changing:
-            return  # with fewer copies it is their number that matters
+            return  # With fewer replicas, their number is the real problem.
         if risk := self._risk([member.node for member in group.voters]):
             where, nodes = risk
             self._why.append(
@@ -531,7 +543,9 @@ class _Planner:
             )
 
     def _risk(self, nodes: Sequence[str]) -> tuple[str, list[str]] | None:
-        """The place whose loss would stop a group on these nodes needlessly, and who is there."""
+        """Return the avoidable single point of failure of these nodes and the nodes in it, if
+        any.
+        """
         there = [self._place(node) for node in nodes]
         if not all(there) or not (
             lost := avoidable_failure_domain(there, self._farthest(len(there)))
@@ -542,18 +556,21 @@ class _Planner:
         return "one machine" if alone else "/".join(lost), within
 
     def _farthest(self, count: int) -> list[Place]:
-        """Where so many copies would be that are as far apart as the nodes in use allow."""
+        """Return the best-spread placement of `count` replicas on the usable nodes."""
         if count not in self._best:
             usable = [node for node in self._living if self._held[node] or self._is_active(node)]
             where = {node: place for node in usable if (place := self._place(node))}
             self._best[count] = [where[node] for node in pick_spread_nodes(where, count)]
         return self._best[count]
 
-    # What is under way
+    # Changes in progress
 
     def _undo(self, group: GroupView) -> AbortChange | None:
-        """Take back a change that should not end, or cannot. Only while none of its learners has
-        been promoted: a joint step is never taken back, it ends by itself."""
+        """Return a step that cancels a change that should not or cannot finish.
+
+        This applies only before any learner is promoted. A joint configuration is never rolled
+        back; it completes automatically.
+        """
         if not group.settled or group.outgoing or not group.promote:
             return None
         newcomers = [member for member in group.learners if member.replica in group.promote]
@@ -572,7 +589,8 @@ class _Planner:
             elif self._dead(member.node) if ours else self._is_gone(member.node):
                 reason, blamed = f"{member.node} is dead", member.node
             elif dict(group.silent).get(member.node, 0.0) >= patience:
-                # It answers us, but not its group's leader: another port, or a firewall.
+                # The node responds to the healer but not to the group's leader, which suggests a
+                # wrong port or a firewall.
                 reason = (
                     f"{group.leader} gets no response from {member.node}; check its peer address"
                 )
@@ -596,7 +614,7 @@ class _Planner:
             and group.orphan_seconds >= self._policy.orphan_seconds
         )
 
-    # Replicas of the dead
+    # Lost replicas
 
     def _replace(self, group: GroupView) -> ReplaceReplica | None:
         gone = [member for member in group.voters if self._is_lost(group, member)]
@@ -625,7 +643,7 @@ class _Planner:
             return None
         if self._is_busy(name):
             return None
-        for dead in gone:  # one without a place does not keep the others waiting
+        for dead in gone:  # A replica without a target must not block the others.
             to = self._previous_location(group, dead) or self._least_loaded(group, dead.node)
             if to is not None:
                 return ReplaceReplica(group.gid, group.leader, dead.node, dead.replica, to)
@@ -636,7 +654,7 @@ class _Planner:
         return None
 
     def _remedy(self, group: GroupView) -> str:
-        """Say how an operator can give the group a target for a replica."""
+        """Return advice on how an operator can provide a target for a replica of the group."""
         members = {member.node for member in group.members}
         for node in self._living:
             if node not in members and not self._is_active(node):
@@ -648,7 +666,7 @@ class _Planner:
         return "add a node"
 
     def _is_busy(self, name: str) -> bool:
-        """Whether as many groups are being mended as may be at once."""
+        """Return whether the limit on concurrent repairs has been reached."""
         mended = sum(bool(other.ours and other.promote) for other in self._view.groups)
         if mended < self._policy.changes_max:
             return False
@@ -658,14 +676,14 @@ class _Planner:
         return True
 
     def _add(self, group: GroupView) -> AddVoters | None:
-        """More voters for a group that has fewer than were wished for."""
+        """Return a step that adds voters to a group that is below its replication factor."""
         voters = group.voters
         if group.changing or len(voters) >= group.wished:
             return None
         if group.led_seconds < self._policy.led_seconds:
             return None
         if not all(self._alive(member.node) for member in voters) or group.wiped:
-            return None  # it comes back, or is replaced: then it is seen what is missing
+            return None  # Wait until the voter returns or is replaced, then count again.
         chosen: list[str] = []
         while len(voters) + len(chosen) < group.wished and (free := self._free(group, "", chosen)):
             chosen.append(free[0])
@@ -677,13 +695,15 @@ class _Planner:
         return AddVoters(group.gid, group.leader, tuple(chosen), group.wished)
 
     def _is_lost(self, group: GroupView, member: MemberStatus) -> bool:
-        """Whether a voter is given up: its node is gone, or has lost its data."""
+        """Return whether a voter is lost: its node's grace period expired, or it has lost its
+        data.
+        """
         if member.replica in group.wiped:
             return group.wiped_seconds >= self._policy.orphan_seconds
         return self._is_gone(member.node)
 
     def _previous_location(self, group: GroupView, lost: MemberStatus) -> str | None:
-        """The node that lost this replica and is back, if it can take a new one."""
+        """Return the node that lost this replica, if it is back and can take a new one."""
         node = self._nodes.get(lost.node)
         if (
             node is not None
@@ -709,8 +729,8 @@ class _Planner:
         returned only if there is no active one, not even one that may be restarting.
 
         Args:
-            gone: A member that does not count.
-            coming: Nodes that count as members.
+            gone: A member to ignore when measuring distance.
+            coming: Nodes to treat as members.
         """
         taken = [*[member.node for member in group.members], *coming]
         free = [
@@ -761,7 +781,8 @@ class _Planner:
         departing = [member for member in group.voters if self._state(member.node).must_be_empty]
         if not departing:
             return None
-        # A silent voter goes first, to regain redundancy. The leader would have to hand over.
+        # An unresponsive voter goes first, to regain redundancy. The leader goes last, because it
+        # needs a leadership transfer.
         away = min(departing, key=lambda m: (self._is_back(m.node), m.node == group.leader))
         to = self._drain_target(group, away.node)
         if to is None or any(map(self._is_copying_for_drain, self._view.groups)):
@@ -798,13 +819,13 @@ class _Planner:
         is_drain = any(self._state(node).must_be_empty for node in leaving)
         return is_drain and all(map(self._is_back, arriving))
 
-    # Leaderships
+    # Leadership
 
     def _successors(self, group: GroupView, *, need_rest: bool = True) -> Iterable[MemberStatus]:
-        """The voters that could lead the group at once, without anybody having to wait for them.
+        """Yield the voters that could take over as leader without delaying clients.
 
         Args:
-            need_rest: Leave out those whose node was just started again: it may end again soon.
+            need_rest: Exclude nodes that restarted recently and may crash again.
         """
         lags = dict(group.lags)
         for member in group.voters:
@@ -824,7 +845,7 @@ class _Planner:
                 yield member
 
     def _move_off_full_disk(self, group: GroupView) -> LeaderTransfer | None:
-        """A leader without room on its disk refuses writes: let a node with room lead."""
+        """Return a transfer away from a leader that rejects writes because its disk is full."""
         node = self._nodes.get(group.leader)
         if node is None or node.roomy or group.changing:
             return None
@@ -847,10 +868,11 @@ class _Planner:
         return LeaderTransfer(group.gid, group.leader, to.node, to.replica, reason)
 
     def settling(self, *, ready: bool) -> LeaderTransfer | GatherLeaders | None:
-        """The leaderships that are to be handed on, by `leader_placement.py`.
+        """Return the leadership transfers that `leader_placement.py` chooses.
 
         Args:
-            ready: Only move groups whose leader has led for a while and whose shards do not move.
+            ready: Move only groups that have had the same leader for a while and are not migrating
+                shards.
         """
         loops = {
             node.node: LoopLoad(
@@ -878,7 +900,7 @@ class _Planner:
         )
 
     def _led_by(self, group: GroupView, ready: bool) -> LedGroup:
-        # With the controller's group goes the memory of what was put where by hand.
+        # Moving the controller group would discard this healer's record of manual transfers.
         placed = self._view.groups if group.gid == CONTROLLER else (group,)
         stays = (
             group.changing
@@ -897,8 +919,7 @@ class _Planner:
     def _patiently(
         self, step: LeaderTransfer | GatherLeaders | None
     ) -> LeaderTransfer | GatherLeaders | None:
-        """The step, if it would have been right for long enough, and the last one is long enough
-        ago."""
+        """Return the step if it has been stable long enough and the transfer pause has elapsed."""
         if step is None:
             return None
         policy, view = self._policy, self._view
@@ -911,21 +932,21 @@ class _Planner:
             return None
         return step
 
-    # Places
+    # Failure domains
 
     def farther(self, *, unasked: bool = True) -> MoveReplica | None:
-        """The first move that brings a group's copies further apart.
+        """Return the first move that spreads a group's replicas more widely.
 
         Args:
-            unasked: Leave out the nodes that a replica of the group was recently moved off.
+            unasked: Exclude the nodes that a replica of the group was recently moved off.
         """
         if any(group.changing or group.moving or group.resting for group in self._view.groups):
             return None
         places = {node: self._place(node) for node in self._living}
         if len(dict.fromkeys(places.values())) <= 1:
-            return None  # one machine, or nobody says anything
+            return None  # There is only one machine, or no node reports a place.
         silent = [node for node in places if not self._says_where(node)]
-        if len(silent) not in (0, len(places)):  # settings are being changed, or versions
+        if len(silent) not in (0, len(places)):  # A settings change or upgrade is rolling out.
             if unasked:
                 self._why.append(
                     f"{named(silent, 'has', 'have')} no `location`, so replicas are not spread "
@@ -936,12 +957,12 @@ class _Planner:
             there = {member.node: self._place(member.node) for member in group.voters}
             now = closeness(there.values())
             if not all(there.values()):
-                continue  # of an older version, which does not even say its machine
+                continue  # A node runs an older version that does not even report its machine.
             best = closeness(self._farthest(len(there)))
             if now <= best or group.learners or not self._is_well(group):
                 continue
             is_at_risk = self._risk(list(there)) is not None
-            # The leader last: it would have to hand the group over first.
+            # Try the leader last, because it would need a leadership transfer first.
             for member in sorted(group.voters, key=lambda member: member.node == group.leader):
                 rest = [place for node, place in there.items() if node != member.node]
                 before = added_closeness(there[member.node], rest)
@@ -963,8 +984,11 @@ class _Planner:
         return seen.place not in ((), (seen.machine,))
 
     def _is_well(self, group: GroupView) -> bool:
-        """Whether every voter lives and has nearly all entries: then one that moves costs nothing,
-        and the loss of another one while it does is survived."""
+        """Return whether every voter is alive and nearly caught up.
+
+        Moving a replica then costs no redundancy, and the group survives another failure during the
+        move.
+        """
         lags = dict(group.lags)
         return not group.wiped and all(
             self._is_back(member.node)
@@ -980,7 +1004,7 @@ class _Planner:
         )
 
     def _too_near(self, node: str, to: str, there: Mapping[str, Place]) -> str:
-        """What a copy shares with another one, and would not share if it were on `to`."""
+        """Describe the failure domain that a replica shares now and would not share on `to`."""
         here = there[node]
         others = {name: place for name, place in there.items() if name != node}
         other = max(others, key=lambda name: common_depth(here, others[name]))
@@ -1011,7 +1035,7 @@ class _Planner:
     # New nodes
 
     def newcomers(self) -> tuple[str, ...]:
-        """The nodes that could get groups of their own now, by name."""
+        """Return the sorted names of the nodes that could get their own groups now."""
         growth = self._view.growth
         if growth is None:
             return ()
@@ -1035,7 +1059,7 @@ class _Planner:
         )
 
     def _begun(self, growth: GrowthView) -> tuple[UnjoinedGroup, ...]:
-        """The groups that were born and never took part: their founding was cut off."""
+        """Return the groups whose creation was interrupted after bootstrap but before the join."""
         return tuple(
             UnjoinedGroup(group.gid, tuple([member.node for member in group.members]))
             for group in self._view.groups
@@ -1043,7 +1067,7 @@ class _Planner:
         )
 
     def crowded(self, *, before: bool) -> bool:
-        """Whether there are spares, and another node is full."""
+        """Return whether there are spares while another node is full."""
         new = self.newcomers()
         others = [self._fill(node) for node in self._living if self._held[node] and node not in new]
         return bool(new) and is_crowded(min(map(self._fill, new)), others, before=before)
@@ -1059,7 +1083,7 @@ class _Planner:
         begun: Sequence[UnjoinedGroup],
         first_gid: int,
     ) -> tuple[GroupSpec, ...]:
-        """Groups on the spares and on others."""
+        """Return new groups that span the spares and existing nodes."""
         others = {
             node: seen.place
             for node in self._active
@@ -1135,7 +1159,7 @@ class _Planner:
     def _report_unused(
         self, new: Mapping[str, Place], begun: Sequence[UnjoinedGroup], copies: int
     ) -> None:
-        """Why enough new nodes get no group."""
+        """Report why the new nodes get no group although there are enough of them."""
         for gid, nodes in begun:
             if len(nodes) >= copies and not new.keys().isdisjoint(nodes):
                 self._why.append(

@@ -1,8 +1,8 @@
-"""Carries out what healing decided, in the way that the operator's commands do.
+"""Execute self-healing steps through the same code path as the operator's commands.
 
-`operator.Operator` looks at all nodes once more, in full, and `replica_moves` judges the wish by
-that; the group's leader judges it a third time. So a step is taken only if its reason still holds,
-and a change that somebody else began meanwhile comes first.
+`operator.Operator` fetches the full status of all nodes again, `replica_moves` validates the step
+against it, and the group's leader validates it a third time. A step is therefore executed only if
+it is still valid, and a change that another process started in the meantime takes precedence.
 """
 
 import asyncio
@@ -33,9 +33,9 @@ from shardkv.protocol.admin import Seen, leader_of
 log = logging.getLogger("shardkv.healing")
 
 STEP_SECONDS: Final = 4.0
-"""A step that has not been taken by then is given up, and healing decides anew."""
+"""The timeout for one step, after which the healer plans again."""
 FOUNDING_SECONDS: Final = 10.0
-"""The same for groups that are founded. What was cut off is finished the next time."""
+"""The timeout for creating groups. An interrupted creation is resumed by a later step."""
 
 
 async def execute_step(
@@ -45,20 +45,20 @@ async def execute_step(
     controller: ControllerClient,
     avoid: Collection[str] = (),
 ) -> None:
-    """Take a step. What follows from it goes on by itself, through the group's log.
+    """Execute a step. The resulting change continues automatically through the group's log.
 
     Args:
-        nodes: Every registered node, and where it takes clients' calls.
+        nodes: The client address of every registered node.
         avoid: The nodes that are out of service.
 
     Raises:
-        MembersRefused: it must not be done as things are, and was not.
-        Unavailable: it could not be taken in time.
-        ShardCtrlerError: of the controller, when groups are founded.
+        MembersRefused: The step is not allowed in the current state and had no effect.
+        Unavailable: The step timed out.
+        ShardCtrlerError: A controller request failed while groups were being created.
     """
     now = asyncio.get_running_loop().time()
     if isinstance(step, CreateGroups):
-        # An operator who changes the configuration meanwhile comes first: then this is refused.
+        # If an operator changes the configuration in the meantime, this join is rejected.
         await configuration.join(
             controller,
             transport,
@@ -76,7 +76,8 @@ async def execute_step(
             ]
         )
         return
-    # A leader that is to go hands over first: then its group must not be gathered there again.
+    # A departing leader first transfers leadership. Continue past that step, or leader placement
+    # could move the leadership back.
     last = (
         BeginChange if isinstance(step, MoveReplica) else BeginChange | MoveLeader | RemoveLearners
     )
@@ -104,7 +105,7 @@ def _decide(
 
 
 def _undo(gid: int, replicas: tuple[int, ...], seen: Seen) -> replica_moves.ReplicaMoveStep:
-    """Strike the learners, unless the change has ended or gone further meanwhile."""
+    """Remove the learners, unless the change has finished or advanced in the meantime."""
     found = leader_of(gid, seen)
     if found is None or found[1].outgoing:
         return Complete()
@@ -117,8 +118,7 @@ def _undo(gid: int, replicas: tuple[int, ...], seen: Seen) -> replica_moves.Repl
 def _once(
     decide: Callable[[Seen], replica_moves.ReplicaMoveStep], last: type | UnionType
 ) -> Callable[[Seen], replica_moves.ReplicaMoveStep]:
-    """Take steps up to one of the kind `last`, and leave what follows to the next look of
-    healing."""
+    """Wrap `decide` to stop after a step of type `last`, leaving the rest to the next poll."""
     done = False
 
     def decided(seen: Seen) -> replica_moves.ReplicaMoveStep:

@@ -1,9 +1,10 @@
-"""`shardkv auto`: one process for each node, which founds its cluster with the others or joins it.
+"""`shardkv auto`: run a node that bootstraps a cluster with its peers or joins an existing one.
 
-This is what a container runs. It needs a name, an address, the seeds and one directory that it may
-write. All else is as for `shardkv node`, which the process becomes. `cluster_formation.py` decides
-what is done and says why that is safe; this module does it. While a node is blank it holds its
-ports: over gRPC it says that it is of no cluster, over HTTP that it is alive and not ready.
+This is the container entry point. It needs a name, an address, the seeds and one writable
+directory, and then behaves like `shardkv node`. `cluster_formation.py` decides each step and
+explains why it is safe; this module executes the steps. An uninitialized node already listens on
+its ports: over gRPC it reports that it belongs to no cluster, and over HTTP that it is live but not
+ready.
 """
 
 import asyncio
@@ -75,26 +76,26 @@ if TYPE_CHECKING:
 log = logging.getLogger("shardkv.auto")
 
 ASK_SECONDS: Final = 2.0
-"""How long a seed has for an answer."""
+"""The timeout for a request to a seed."""
 LOOK_SECONDS: Final = 0.5
-"""The pause before what is there is looked at again."""
+"""The polling interval."""
 TELL_SECONDS: Final = 30.0
-"""What is waited for is logged when it changes, and again after so long."""
+"""The interval at which an unchanged reason for waiting is logged again."""
 GROW_SECONDS: Final = 60.0
-"""How long one attempt at the founding may take."""
+"""The timeout for one bootstrap attempt."""
 CONTROLLER_SECONDS: Final = 2.0
-"""How long the controller has for an answer."""
+"""The timeout for a request to the controller."""
 LOCK_SUFFIX: Final = ".lock"
 PORTS_BESIDE: Final = {"peer": 1, "http": 2}
-"""How far above the client's port theirs are, where no address is given."""
+"""The default offsets of the peer and HTTP ports from the client port."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BootstrapOptions:
-    """What the cluster is founded with, if this node founds it."""
+    """The options that apply if this node bootstraps the cluster."""
 
     groups: int | None
-    """None: as many as have nodes of their own."""
+    """The number of groups, or None for as many as fit on disjoint sets of nodes."""
     replicas: int
 
 
@@ -106,16 +107,18 @@ def run(
     file: Path | None = None,
     lifeline: int | None = None,
 ) -> int:
-    """Run the node until SIGINT or SIGTERM; returns the exit status.
+    """Run the node until SIGINT or SIGTERM, and return the exit status.
 
     Args:
-        directory: The node's; made when it is not there. What is above it must be writable then.
-        flags: Settings given on the command line.
-        file: Settings instead of the directory's `node.yaml`.
-        lifeline: As of `process.run`; a node without data heeds it once it has some.
+        directory: The node's directory. If it does not exist, it is created, and its parent must be
+            writable.
+        flags: The settings given on the command line.
+        file: A settings file to use instead of the directory's `node.yaml`.
+        lifeline: See `process.run`. An uninitialized node starts watching it only once it has a
+            directory.
 
     Raises:
-        ConfigError, DataUnusable, DataInUse, CannotListen: as `shardkv node`.
+        ConfigError, DataUnusable, DataInUse, CannotListen: As for `shardkv node`.
     """
     environment = sources.environment()
     named = {} if file is None else addresses(file, environment)
@@ -135,9 +138,9 @@ def run(
             stopped = asyncio.Event()
             with asyncio.Runner(loop_factory=loop_factory()) as runner:
                 runner.run(_UninitializedNode(directory, settings).wait_for_directory(stopped))
-            if stopped.is_set():  # perhaps just as the directory was made
+            if stopped.is_set():  # The signal may have arrived just as the directory was created.
                 return 0
-            restore_sigterm()  # the loop that ended took its handlers with it
+            restore_sigterm()  # Closing the event loop removed its signal handlers.
         leads = settings.config.client == settings.config.seeds[0]
         beside = _Bootstrapper(settings.config, directory, founding).work if leads else None
         return run_node(directory, flags=given, file=file, lifeline=lifeline, beside=beside)
@@ -148,11 +151,12 @@ def run(
 def with_default_addresses(
     flags: Mapping[str, str], environment: Mapping[str, str]
 ) -> dict[str, str]:
-    """The flags, with addresses for `peer` and `http` if none are given: the client's with the port
-    + 1 and + 2, as `init` has it. Pure.
+    """Return the flags with default `peer` and `http` addresses.
+
+    As in `init`, the defaults are the client address with its port increased by 1 and by 2.
 
     Raises:
-        ConfigError: there is no address for clients, or it is not valid.
+        ConfigError: The client address is missing or invalid.
     """
     given = dict(flags)
     client = given.get("client", environment.get(variable("client")))
@@ -173,8 +177,7 @@ def with_default_addresses(
 
 
 def _lock(directory: Path) -> int:
-    """Lock the directory's name while this process lives: two processes would both
-    make the directory."""
+    """Lock the directory's name until exit, so that two processes cannot both create it."""
     with location_check.unusable(directory):
         directory.parent.mkdir(parents=True, exist_ok=True)
         path = directory.with_name(directory.name + LOCK_SUFFIX)
@@ -199,7 +202,7 @@ class _UninitializedNode:
         self._waits_for = "starting"
         self._told_at = float("-inf")
         self._silences: dict[str, str] = {}
-        self._found: dict[str, discovery.ClusterInfo] = {}  # what seeds have said of their cluster
+        self._found: dict[str, discovery.ClusterInfo] = {}  # the cluster that each seed reported
         files = files_of(self._config)
         self._guard = files and NodeTls(
             files,
@@ -214,7 +217,7 @@ class _UninitializedNode:
         return self._guard.clients if self._guard is not None else None
 
     async def wait_for_directory(self, stopped: asyncio.Event) -> None:
-        """Wait for a cluster, or found one, unless a signal sets `stopped` first."""
+        """Join or create a cluster, unless a signal sets `stopped` first."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, stopped.set)
@@ -244,7 +247,7 @@ class _UninitializedNode:
             return admin.encode(self._status())
 
         transport.serve(admin.STATUS, status)
-        nobody = Authenticator(None, _nothing)  # there is no cluster yet, and so no users
+        nobody = Authenticator(None, _nothing)  # Without a cluster, there are no users.
         logins = CredentialVerifier(nobody, aside, time.monotonic, secrets.token_bytes)
         transport.serve_kv(TypedAuthenticator(lambda: None, self._status, logins))
         close_http = await self._open_http()
@@ -280,7 +283,7 @@ class _UninitializedNode:
         return server.close
 
     async def _answer(self, request: "Request") -> None:
-        """Whatever is asked for: alive, and not ready."""
+        """Respond to any HTTP request by reporting that the node is live but not ready."""
         alive = request.path == b"/livez"
         document = {
             "status": "unhealthy",
@@ -292,11 +295,10 @@ class _UninitializedNode:
         kind = b"text/plain; charset=utf-8" if alive else b"application/json"
         request.connection.respond(request, 200 if alive else 503, [(b"content-type", kind)], body)
 
-    # Deciding
+    # Choosing a cluster
 
     async def _decide(self, transport: GrpcTransport) -> Callable[[], None]:
-        """Look until it is clear for which cluster the directory is to be made;
-        returns what makes it."""
+        """Poll the seeds until the cluster is known, and return a directory-creating callback."""
         settings = self._config
         while True:
             answers = await self._ask_seeds(transport)
@@ -324,11 +326,12 @@ class _UninitializedNode:
             await asyncio.sleep(LOOK_SECONDS)
 
     def _first_secret(self) -> bytes:
-        """What the nodes of a new cluster are to share. It is drawn where the other seeds can find
-        it, on this machine.
+        """Return the node secret for a new cluster.
+
+        A secret is generated only if all seeds are on this machine, where they can read it.
 
         Raises:
-            ConfigError: the cluster cannot be protected as `admin_password_file` says.
+            ConfigError: `admin_password_file` is set, but authentication cannot be enabled.
         """
         settings = self._config
         secret = node_secret.read(self._directory, settings.node_secret_file)
@@ -345,7 +348,7 @@ class _UninitializedNode:
         return secret
 
     def _secret(self, cluster: bytes) -> bytes:
-        """What the nodes of a cluster share; empty: this one is not told."""
+        """Return the cluster's node secret, or empty bytes if this node does not have it."""
         given = node_secret.read(self._directory, self._config.node_secret_file)
         return given or node_directory.secret_from_sibling_node(self._directory, cluster)
 
@@ -354,7 +357,7 @@ class _UninitializedNode:
         return GrpcTransport(cluster, self._config.node, tls=self._tls, credential=shown)
 
     async def _check_joining(self, cluster: bytes, address: str) -> None:
-        """Raises ConfigError: the cluster has users, and would not take this for a node."""
+        """Raise `ConfigError` if the cluster has users and would not authenticate this node."""
         settings, transport = self._config, self._dialling(cluster)
         proves = bool(self._secret(cluster)) or (settings.tls and settings.tls_client_auth)
         try:
@@ -405,8 +408,11 @@ class _UninitializedNode:
             return None
 
     def _report_no_response(self, address: str, error: Exception) -> None:
-        """A seed that cannot be reached because of its certificate, or ours, never will be: say so,
-        once for each reason. One that is merely away has yet to start."""
+        """Log a failed request to a seed.
+
+        A certificate error on either side will not resolve itself, so it is logged as a warning,
+        once per reason. A seed that is merely unreachable may not have started yet.
+        """
         refused = isinstance(error, Refused) and error.code == "UNAUTHENTICATED"
         if refused and self._silences.get(address) != str(error):
             log.warning("cannot query seed %s: %s", address, error)
@@ -429,7 +435,9 @@ class _UninitializedNode:
             await transport.close()
 
     async def _may_join(self, cluster: bytes, statuses: Sequence[NodeStatus]) -> bool:
-        """Whether the name is free: two nodes of one name would be taken for each other."""
+        """Return whether this node's name is free, since peers would confuse two nodes that share
+        it.
+        """
         settings = self._config
         where = find_duplicate(settings.node, settings.client, settings.seeds, statuses)
         if isinstance(where, Wait):
@@ -447,14 +455,13 @@ async def _nothing() -> None:
 
 
 class _Bootstrapper:
-    """The first seed, once it runs: takes care of births, growth and configuration 1
-    if they are missing."""
+    """The first seed's task, which creates the initial groups and configuration 1 if missing."""
 
     def __init__(self, settings: NodeConfig, directory: Path, founding: BootstrapOptions) -> None:
         self._settings, self._directory, self._founding = settings, directory, founding
 
     async def work(self) -> None:
-        """Go on until the cluster is founded, and knows how many copies it is to keep."""
+        """Retry until the cluster is bootstrapped and its replication factor is recorded."""
         files = files_of(self._settings)
         tls = files.dialling(time.monotonic) if files is not None else None
         cluster = node_directory.identity(self._directory).cluster
@@ -482,8 +489,10 @@ class _Bootstrapper:
             await transport.close()
 
     async def _tell(self, client: ControllerClient, transport: GrpcTransport) -> None:
-        """Have the controller remember how many copies were asked for. There may be fewer seeds:
-        the other copies are made as nodes come."""
+        """Record the requested replication factor in the controller.
+
+        If there are fewer seeds than that, the remaining replicas are added as nodes join.
+        """
         while True:
             try:
                 if await record_initial_replication(
@@ -499,7 +508,7 @@ class _Bootstrapper:
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _is_founded(self, client: ControllerClient) -> bool | None:
-        """Whether there is a configuration 1; None: the controller does not answer."""
+        """Return whether configuration 1 exists, or None if the controller does not respond."""
         try:
             view = await client.newest(timeout=CONTROLLER_SECONDS)
         except ShardCtrlerError as error:
@@ -510,11 +519,11 @@ class _Bootstrapper:
     async def _found(
         self, client: ControllerClient, transport: GrpcTransport, *, answers: bool
     ) -> str:
-        """Try once to found the cluster; returns what it waits for.
+        """Make one bootstrap attempt and return what it is waiting for, or "" on success.
 
-        A controller that was born and is silent may be that of a cluster which was founded long
-        ago, and may live elsewhere by now. So it must say itself that there is no configuration
-        yet.
+        An existing but unresponsive controller may belong to a cluster that was bootstrapped long
+        ago and has since moved to other nodes. The controller itself must therefore confirm that
+        there is no configuration yet.
         """
         seeds = self._settings.seeds
         seen = await Operator(transport, {address: address for address in seeds}).observe()

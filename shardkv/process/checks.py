@@ -1,4 +1,4 @@
-"""What must be right before a node's process touches any data."""
+"""Startup checks that run before a node touches any data."""
 
 import logging
 import shutil
@@ -14,11 +14,7 @@ log = logging.getLogger("shardkv.node")
 
 
 def check_identity(directory: Path, settings: NodeConfig, identity: NodeIdentity) -> None:
-    """Refuse a directory of another node than the settings speak of.
-
-    Raises:
-        DataUnusable: names both.
-    """
+    """Raise `DataUnusable` if the directory belongs to a different node than the settings name."""
     if settings.node != identity.node:
         raise DataUnusable(
             f"{directory}: belongs to node {identity.node} of cluster "
@@ -27,11 +23,11 @@ def check_identity(directory: Path, settings: NodeConfig, identity: NodeIdentity
 
 
 def check_resources(directory: Path) -> None:
-    """Refuse to start where the node would fall over a little later.
+    """Check the resources without which the node would fail shortly after starting.
 
     Raises:
-        ConfigError: too few files may be open.
-        DataUnusable: the disk is all but full.
+        ConfigError: The open file limit is too low.
+        DataUnusable: The disk is nearly full.
     """
     files = open_files.raise_open_file_limit()
     if files < open_files.FILES_MIN:

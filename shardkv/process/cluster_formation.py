@@ -1,31 +1,31 @@
-"""How a cluster forms itself of nodes that were only told of each other: the next step. Pure.
+"""Cluster formation: decide the next step for nodes that know only each other's addresses.
 
-Each node has a name, an address, and the same list of *seeds*: the addresses of the nodes that the
-cluster is founded with, in one order. `shardkv auto` reads what is there, asks here what is next,
-does it, and looks again. So it may be cut off anywhere, and whoever is started again goes on.
+Each node has a name, an address and the same ordered list of *seeds*, the addresses of the
+cluster's initial nodes. This module performs no I/O. `shardkv auto` observes the seeds, gets the
+next step from here, executes it and repeats, so formation resumes after an interruption at any
+point.
 
-1. A node without a directory asks the seeds which cluster they are of. If one says so, the node
-   makes its directory for that cluster, empty: it is a stranger there, whatever its name held
-   before. A node that is no seed waits until a seed knows which nodes there are, since its name may
-   be taken (`find_duplicate`).
-2. If all seeds say that they are blank, the *first* seed draws the cluster's id. No other node
-   does, and the first seed does only when every other one has said so: a silent one may hold a
-   cluster. Before that it must also find itself at its own address. So if two processes believe
-   that they are the first seed, the one that the others cannot reach founds nothing. And no other
-   seed's address may lead to this very process, as one does that was written in another way or is
-   out of date: it would say nothing about that seed.
-3. The first seed, once it runs, gives birth to the controller's group and the founding groups, lets
-   them grow over the seeds, and joins the groups in configuration 1 (`admin/bootstrap.py`,
-   `configuration.join_initial_groups`). From configuration 1 on the cluster is founded, for ever,
-   and none of this is done again: a cluster whose controller is lost is mended by `shardkv ctl
-   recover`, never born anew.
+1. A node without a directory asks the seeds for their cluster. If one has a cluster, the node
+   creates an empty directory for it and joins as a new node, regardless of what a node with that
+   name held before. A node that is not a seed waits until a seed has the node list, because its
+   name may be taken (`find_duplicate`).
+2. If all seeds report that they are uninitialized, the *first* seed generates the cluster ID. No
+   other node does, and the first seed requires a response from every other seed, because an
+   unresponsive one may already have a cluster. It must also find itself at its own address, so if
+   two processes believe that they are the first seed, the one that the others cannot reach does
+   nothing. Finally, no other seed's address may lead to this process, as a differently spelled or
+   outdated address can, because that response would say nothing about the real seed.
+3. Once running, the first seed bootstraps the controller group and the initial groups, adds their
+   members on the seeds, and joins the groups in configuration 1 (`admin/bootstrap.py`,
+   `configuration.join_initial_groups`). After that, none of these steps is ever repeated. A lost
+   controller must be recovered with `shardkv ctl recover`, and is never bootstrapped again.
 
-Why no second controller is born beside the first. All replicas may have moved off the seeds since
-the founding, and the controller may be silent for a while. Then the seeds look as they did before
-the founding. A seed that has heard of a configuration says so, but after a restart none may have
-heard. So only the directory for which the id was drawn lets the controller be born. It is born
-there, and once it has moved away that disk refuses to let it be born again
-(`LogStore.create_replica`).
+Invariant: a second controller is never bootstrapped. All replicas may have moved off the seeds, and
+the controller may be temporarily unavailable, in which case the seeds look as they did before the
+bootstrap. A seed that has received a configuration reports it, but after a restart none may have
+one. Therefore only the directory for which the cluster ID was generated may bootstrap the
+controller. The controller is created in that directory, and after it has moved away, the log store
+there refuses to create it again (`LogStore.create_replica`).
 """
 
 from collections.abc import Mapping, Sequence
@@ -37,29 +37,29 @@ from shardkv.protocol.admin import NodeStatus
 
 
 class SeedReply(NamedTuple):
-    """What a node said at its address for clients."""
+    """The response from a seed's client address."""
 
-    cluster: bytes  # empty: it is blank, and waits like us
-    boot: int = 0  # which process it is, of a blank node
+    cluster: bytes  # empty if the node is uninitialized
+    boot: int = 0  # the boot ID of an uninitialized node's process
 
 
 Answers: TypeAlias = Mapping[str, SeedReply | None]
-"""What the node at each address said; None: it is silent."""
+"""The response from each address, or None if there was none."""
 
 
 class JoinCluster(NamedTuple):
-    """Make the directory for this cluster, to which the node at `address` belongs."""
+    """A step that creates the directory for the cluster of the node at `address`."""
 
     cluster: bytes
     address: str
 
 
 class CreateCluster(NamedTuple):
-    """Draw the id of a new cluster, and make the directory."""
+    """A step that generates a new cluster ID and creates the directory."""
 
 
 class Conflict(NamedTuple):
-    """The settings cannot be right, and the text says why. Nothing may be done."""
+    """The settings or the observed state are inconsistent, so no step may be taken."""
 
     reason: str
 
@@ -68,13 +68,13 @@ FormationStep: TypeAlias = JoinCluster | CreateCluster | Wait | Conflict
 
 
 def next_for_new_node(own: str, boot: int, seeds: Sequence[str], answers: Answers) -> FormationStep:
-    """What a node without a directory does next.
+    """Return the next step for a node without a directory.
 
     Args:
-        own: Where this node takes clients' calls.
-        boot: Tells this process from any other.
-        seeds: At least one.
-        answers: Of every seed, this node included if it is one.
+        own: This node's client address.
+        boot: The boot ID that identifies this process.
+        seeds: The seed addresses, at least one.
+        answers: The response of every seed, including this node if it is one.
     """
     itself = [address for address, said in answers.items() if said and said.boot == boot]
     misled = [address for address in itself if address != own]
@@ -110,16 +110,15 @@ def next_for_new_node(own: str, boot: int, seeds: Sequence[str], answers: Answer
 def find_duplicate(
     node: str, own: str, seeds: Sequence[str], statuses: Sequence[NodeStatus]
 ) -> str | Wait:
-    """Where another node of this name takes clients' calls, if one was ever registered; else "".
+    """Return the client address of another registered node with this name, or "" if none.
 
-    A seed that has just started knows of no nodes. A node that is no seed can wait until a seed
-    does. A seed cannot wait: before the founding nobody is registered, and the founding needs all
-    seeds.
+    A seed that has just started has no node list. A node that is not a seed can wait for one. A
+    seed cannot wait, because no node is registered before the bootstrap, which needs all seeds.
 
     Args:
-        node: The name.
-        own: Where the node that asks takes clients' calls.
-        statuses: Of the seeds that answer, at least one.
+        node: This node's name.
+        own: This node's client address.
+        statuses: The statuses of the responding seeds, at least one.
     """
     newest = max(statuses, key=lambda status: status.config_number)
     if not newest.known and own not in seeds:
@@ -137,18 +136,17 @@ def next_for_bootstrap_node(
     groups: int | None,
     replicas: int,
 ) -> tuple[GroupSpec, ...] | Wait | Conflict:
-    """What the first seed lets be born and grow, while there is no configuration 1.
+    """Return the groups that the first seed should bootstrap while there is no configuration 1.
 
     Args:
-        statuses: By address, of every seed; None: it is silent.
-        answers: Whether the controller answers; it has said then that there is no configuration 1.
-        drew: Whether the cluster's id was drawn for the first seed's directory.
-        groups: How many groups the cluster is founded with; None: as many as have nodes of their
-            own.
-        replicas: How many voters each group gets, the controller's too.
+        statuses: The status of every seed by address, or None if it did not respond.
+        answers: Whether the controller responded, confirming that there is no configuration 1.
+        drew: Whether the cluster ID was generated for the first seed's directory.
+        groups: The number of initial groups, or None for as many as fit on disjoint sets of nodes.
+        replicas: The number of voters per group, including the controller group.
 
     Returns:
-        The controller's group, then the founding groups; each with its nodes, the founder first.
+        The controller group followed by the initial groups, each with its bootstrap node first.
     """
     silent = [address for address in seeds if statuses.get(address) is None]
     if silent:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaLayer:
-    """The node's Raft replicas and the services that answer requests for them."""
+    """The node's Raft replicas and the services that handle requests for them."""
 
     host: Host
     assembly: GroupServices

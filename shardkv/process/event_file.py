@@ -1,7 +1,7 @@
-"""Keeps a node's log of events over a restart, in a small file of its directory.
+"""Persist a node's event log across restarts in a small file in its directory.
 
-It is for people: nothing depends on it, so it is not synced, and what is wrong with it is left out.
-It is replaced as a whole, in a thread, so that a slow disk holds up nothing else.
+The file is only informational, so it is not fsynced and damaged lines are skipped. It is replaced
+as a whole from a worker thread, so a slow disk blocks nothing else.
 """
 
 import asyncio
@@ -20,13 +20,13 @@ FIELDS: Final = {"number": int, "at": str, "kind": str, "text": str}
 
 
 def time_text(seconds: float) -> str:
-    """A time in seconds since the epoch, as events have it."""
+    """Format a Unix timestamp for an event."""
     at = datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
     return at.replace("+00:00", "Z")
 
 
 def read(directory: Path) -> list[dict[str, Any]]:
-    """The events that were kept; those that are damaged are left out."""
+    """Return the saved events, skipping damaged ones."""
     try:
         with (directory / NAME).open(encoding="utf-8", errors="replace") as stream:
             lines = stream.read(BYTES_MAX).splitlines()
@@ -46,14 +46,14 @@ def read(directory: Path) -> list[dict[str, Any]]:
 
 
 class EventFile:
-    """Writes the file."""
+    """The writer of the event file."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / NAME
         self._writing: asyncio.Future[None] | None = None
 
     def keep(self, events: Sequence[Mapping[str, Any]]) -> bool:
-        """Begin to write these events; False: the last ones are still being written."""
+        """Start writing these events, or return False if the previous write is still running."""
         if self._writing is not None and not self._writing.done():
             return False
         text = "".join(f"{json.dumps(event)}\n" for event in events)
@@ -65,5 +65,5 @@ class EventFile:
         try:
             aside.write_text(text, encoding="utf-8")
             aside.replace(self._path)
-        except OSError as error:  # a full disk, say, of which there are other signs
+        except OSError as error:  # for example a full disk, which is reported elsewhere
             log.debug("failed to save events: %s", error)

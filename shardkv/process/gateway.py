@@ -1,4 +1,4 @@
-"""The process of `shardkv redis`: how it reaches the cluster, its ports, and its end."""
+"""The `shardkv redis` process: its cluster connection, listeners and shutdown."""
 
 import asyncio
 import logging
@@ -37,12 +37,12 @@ from shardkv.settings.tls import CertificateReloader, TlsFiles
 
 log = logging.getLogger("shardkv.redis")
 FOUND_SECONDS: Final = 1.0
-"""So long it is believed that a cluster has no users."""
+"""How long the discovered cluster information, such as having no users, is cached."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GatewayConfig:
-    """What the flags of `shardkv redis` say."""
+    """The options of `shardkv redis`."""
 
     endpoints: tuple[str, ...]
     timeout_seconds: float
@@ -52,14 +52,14 @@ class GatewayConfig:
     listen_tls: bool
     tls_client_auth: bool
     clear_login: bool
-    """Whether secrets may go to other machines without TLS."""
+    """Whether credentials may be sent to other machines without TLS."""
     lifeline: int | None
     scripts: bool = True
     """Whether clients may run Lua scripts."""
 
 
 def run(config: GatewayConfig, say: Callable[[str], None]) -> None:
-    """Serve until SIGINT or SIGTERM. `say` is told the URL once clients are taken."""
+    """Serve until SIGINT or SIGTERM, calling `say` with the URL once clients are accepted."""
     open_files.raise_open_file_limit()
     if not (config.scripts and has_lua()):
         log.warning("%s", NO_LUA if config.scripts else DISABLED)
@@ -89,7 +89,7 @@ async def _serve(config: GatewayConfig, say: Callable[[str], None]) -> None:
 
 
 class ClusterStore:
-    """The cluster as a gateway's `Store`."""
+    """The gateway's `Store`, backed by a cluster."""
 
     def __init__(self, config: GatewayConfig) -> None:
         self._config = config
@@ -108,7 +108,7 @@ class ClusterStore:
             return self._found
 
     async def salt(self) -> bytes:
-        if self._found is not None and self._found.salt:  # it never changes
+        if self._found is not None and self._found.salt:  # The salt never changes.
             return self._found.salt
         return (await self._find()).salt
 
@@ -127,7 +127,9 @@ class ClusterStore:
         nodes = list(config.endpoints)
 
         async def ask(is_used: bool) -> Identity | None:
-            """By the name of this connection `shardkv access who` knows of clients."""
+            """Fetch the identity. The connection name tells `shardkv access who` if it is in
+            use.
+            """
             nonlocal transport, name
             if name != (wanted := GATEWAY if is_used else sender):
                 await transport.close()
@@ -135,7 +137,7 @@ class ClusterStore:
             for _ in config.endpoints:
                 if who := await fetch_identity(transport, nodes[:1], aio.WHO_SECONDS):
                     return who
-                nodes.append(nodes.pop(0))  # the next question does not wait for it again
+                nodes.append(nodes.pop(0))  # Try this node last next time.
             return None
 
         try:
@@ -156,7 +158,7 @@ class ClusterStore:
 
 
 async def _http(gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | None) -> HttpServer:
-    """Serves `/metrics`, `/livez` and `/readyz`. They name no key and no user."""
+    """Serve `/metrics`, `/livez` and `/readyz`, which expose no key or user names."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_GatewayCollector(gateway))
     ProcessCollector(registry=registry)
@@ -183,7 +185,7 @@ async def _http(gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | No
 
 
 class _GatewayCollector(Collector):
-    """Reads the plain numbers that the gateway keeps anyway."""
+    """A Prometheus collector that reads the gateway's existing counters."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway

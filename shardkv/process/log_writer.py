@@ -1,8 +1,8 @@
-"""Writes the lines of a log in a thread of its own, so that nobody waits for whoever reads them.
+"""Asynchronous log output: a dedicated thread writes the lines, so callers never block.
 
-A pipe that nobody reads takes nothing more, and a file system may hang. A process that wrote its
-log itself would stand still with it. So lines wait here, up to a bound. Those that find no room are
-counted, and the next line that does find room comes after one that says how many are missing.
+An unread pipe fills up, and a file system can hang. Either would stall a process that wrote its log
+directly, so lines go through a bounded queue. Lines that do not fit are dropped and counted, and
+the next accepted line is preceded by one that reports the count.
 """
 
 import contextlib
@@ -16,27 +16,27 @@ from queue import SimpleQueue
 from typing import IO, Final, Protocol
 
 WAITING_BYTES_MAX: Final = 4 * 1024 * 1024
-"""How much may wait to be written."""
+"""The capacity of the queue."""
 FLUSH_SECONDS: Final = 1.0
-"""How long the end of a process may be held up by lines that nobody takes."""
+"""How long unwritten lines may delay process exit."""
 LOOK_SECONDS: Final = 0.2
-"""How often the thread looks whether it shall end while nobody reads."""
+"""The polling interval while the destination is not writable."""
 
 
 class Sink(Protocol):
-    """Where lines go. Only the writer's thread uses it."""
+    """A destination for log lines. Only the writer thread uses it."""
 
     def write(self, line: bytes) -> None:
-        """Write a whole line, however long that takes. Raises OSError, ValueError."""
+        """Write a whole line, blocking if necessary. May raise `OSError` or `ValueError`."""
 
     def close(self) -> None: ...
 
 
 class LogWriter:
-    """The thread that writes lines to a sink, and what waits for it.
+    """A bounded queue of lines and the thread that writes them to a sink.
 
     Args:
-        lost: Makes the line that says how many lines are missing.
+        lost: Returns the line that reports a number of dropped lines.
     """
 
     def __init__(
@@ -44,17 +44,18 @@ class LogWriter:
     ) -> None:
         self._sink, self._lost_line, self._bytes_max = sink, lost, bytes_max
         self._queue: SimpleQueue[bytes | threading.Event | None] = SimpleQueue()
-        # Reentrant: the garbage collector may run in between, and what it deletes may log.
+        # Reentrant, because the garbage collector may run finalizers that log while the lock is
+        # held.
         self._lock = threading.RLock()
         self._waiting_bytes = 0
-        self._missing = 0  # lines lost since the last one that said so
+        self._missing = 0  # lines dropped since the last report
         self.lost = 0
-        """Lines that found no room or could not be written, since the start."""
+        """The total number of lines dropped because the queue was full or a write failed."""
         self._thread = threading.Thread(target=self._run, name="log", daemon=True)
         self._thread.start()
 
     def put(self, line: bytes) -> None:
-        """Have a line written soon. Never waits for that."""
+        """Queue a line without blocking."""
         with self._lock:
             if self._waiting_bytes + len(line) > self._bytes_max:
                 self._lose()
@@ -63,7 +64,7 @@ class LogWriter:
             self._add(line)
 
     def flush(self, seconds: float = FLUSH_SECONDS) -> bool:
-        """Return once all lines so far are written; False if that takes longer than `seconds`."""
+        """Wait until all queued lines are written, or return False after `seconds`."""
         with self._lock:
             self._report_dropped_lines()
             written = threading.Event()
@@ -71,7 +72,7 @@ class LogWriter:
         return written.wait(seconds)
 
     def close(self, seconds: float = FLUSH_SECONDS) -> None:
-        """Write what waits, for `seconds` at most, and end the thread."""
+        """Write the queued lines and stop the thread, waiting at most `seconds`."""
         with self._lock:
             self._report_dropped_lines()
             self._queue.put(None)
@@ -98,7 +99,7 @@ class LogWriter:
             try:
                 self._sink.write(item)
                 written = True
-            except (OSError, ValueError):  # a full disk, a reader that has gone, a closed stream
+            except (OSError, ValueError):  # a full disk, a broken pipe or a closed stream
                 written = False
             with self._lock:
                 self._waiting_bytes -= len(item)
@@ -111,7 +112,7 @@ class LogWriter:
 
 
 class DescriptorSink:
-    """An open file, a pipe, a terminal: whatever a descriptor stands for. It stays open."""
+    """A sink that writes to a file descriptor, such as a file, pipe or terminal."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -125,11 +126,11 @@ class DescriptorSink:
                 _writable(self._descriptor, LOOK_SECONDS)
 
     def close(self) -> None:
-        """Others write there, too."""
+        """Leave the descriptor open, because it is shared."""
 
 
 class StreamSink:
-    """A text stream that may have no descriptor."""
+    """A sink that writes to a text stream, which may have no file descriptor."""
 
     def __init__(self, stream: IO[str]) -> None:
         self._stream = stream
@@ -139,20 +140,19 @@ class StreamSink:
         self._stream.flush()
 
     def close(self) -> None:
-        """It is its owner's."""
+        """Leave the stream open for its owner to close."""
 
 
 class FileSink:
-    """A file that is rotated as `path.1`, `path.2`, ..., and made anew if somebody has moved or
-    deleted it.
+    """A log file that rotates to `path.1`, `path.2`, ... and is re-created if moved or deleted.
 
     Args:
-        bytes_max: It is set aside before it grows past this.
-        files: How many older ones are kept.
-        mode: Of a file that is made.
+        bytes_max: The file is rotated before it would exceed this size.
+        files: The number of rotated files to keep.
+        mode: The permissions of a newly created file.
 
     Raises:
-        OSError: it cannot be opened.
+        OSError: The file cannot be opened.
     """
 
     def __init__(self, path: Path, *, bytes_max: int, files: int, mode: int = 0o666) -> None:
@@ -176,12 +176,12 @@ class FileSink:
         return open(self._path, "ab", buffering=0, opener=partial(os.open, mode=self._mode))
 
     def _reopen(self) -> None:
-        file = self._open()  # first: if that fails, the old one is better than none
+        file = self._open()  # Open first, so that the old file stays usable on failure.
         self._file.close()
         self._file = file
 
     def _size_there(self) -> int | None:
-        """The size of our file; None if another one, or none, has its name now."""
+        """Return the open file's size, or None if the path no longer refers to it."""
         ours = os.fstat(self._file.fileno())
         try:
             there = self._path.stat()
@@ -199,7 +199,7 @@ class FileSink:
 
 
 class LazySink:
-    """A sink that is opened for its first line. While that fails lines are lost, and no more."""
+    """A sink that opens on its first line. If opening fails, only that line is lost."""
 
     def __init__(self, opened: Callable[[], Sink]) -> None:
         self._opened = opened
@@ -216,7 +216,7 @@ class LazySink:
 
 
 def _writable(descriptor: int, seconds: float) -> bool:
-    """Wait until something can be written, for `seconds` at most."""
+    """Wait up to `seconds` for the descriptor to become writable."""
     poll = select.poll()
     poll.register(descriptor, select.POLLOUT)
     return bool(poll.poll(seconds * 1000))

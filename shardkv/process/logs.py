@@ -1,12 +1,12 @@
-"""Structured, levelled logs: one line an event, to a rotated file or to standard error.
+"""Structured logging, one line per event, to a rotated file or to standard error.
 
-A line is `2026-01-31T12:00:00.123Z INFO shardkv.node event text key=value ...`, or one JSON object
-with the same facts. Whatever a message holds, it stays one line: control characters are escaped,
-so no key, value or name of a user can forge a line or talk to a terminal. User bytes go into a
-message through `shardkv.util.text.shown`, which also cuts them.
+A line is either `2026-01-31T12:00:00.123Z INFO shardkv.node event text key=value ...` or a JSON
+object with the same fields. Control characters are escaped, so a key, value or user name cannot
+forge a log line or send commands to a terminal. Pass user-supplied bytes through
+`shardkv.util.text.shown`, which also truncates them.
 
-Whoever logs never waits until the line is written (`log_writer.py`). So `flush` must be called
-before the process is ended without Python's own end, as by `os._exit`.
+Logging never waits for the line to be written (`log_writer.py`). Call `flush` before any exit that
+bypasses Python's shutdown, such as `os._exit`.
 """
 
 import json
@@ -37,18 +37,18 @@ _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asc
 
 
 def extra_fields(record: logging.LogRecord) -> Mapping[str, object]:
-    """What the caller gave as `extra=`."""
+    """Return the fields that the caller passed as `extra=`."""
     return {key: value for key, value in vars(record).items() if key not in _STANDARD}
 
 
 def time_of(record: logging.LogRecord) -> str:
-    """When, in UTC, to the millisecond."""
+    """Return the record's UTC timestamp with millisecond precision."""
     moment = datetime.fromtimestamp(record.created, UTC)
     return moment.strftime("%Y-%m-%dT%H:%M:%S.") + f"{moment.microsecond // 1000:03d}Z"
 
 
 class TextFormatter(logging.Formatter):
-    """`time LEVEL logger message key=value ...`, and the traceback on the same line, escaped."""
+    """A formatter for `time LEVEL logger message key=value ...`, with any traceback escaped."""
 
     def format(self, record: logging.LogRecord) -> str:
         parts = [
@@ -65,7 +65,7 @@ class TextFormatter(logging.Formatter):
 
 
 class JsonFormatter(logging.Formatter):
-    """One object a line: time, level, logger, message, the facts, and `trace` after an error."""
+    """A formatter for JSON lines with time, level, logger, message, extra fields and `trace`."""
 
     def format(self, record: logging.LogRecord) -> str:
         line: dict[str, object] = {
@@ -92,7 +92,7 @@ def _value(value: object) -> str:
 
 
 class BackgroundHandler(logging.Handler):
-    """Makes a line of each record at once, and has it written in another thread."""
+    """A handler that formats each record immediately and writes it from another thread."""
 
     def __init__(self, sink: Sink, form: str) -> None:
         super().__init__()
@@ -106,7 +106,7 @@ class BackgroundHandler(logging.Handler):
             self.handleError(record)
 
     def flush(self) -> None:
-        """Return once all is written, or after `FLUSH_SECONDS`."""
+        """Wait up to `FLUSH_SECONDS` for all lines to be written."""
         self.writer.flush()
 
     def close(self) -> None:
@@ -139,8 +139,10 @@ def to_stream(stream: IO[str] | None = None, *, level: str = "warning", form: st
 
 
 def audit_writer(path: Path, *, bytes_max: int, files: int) -> LogWriter:
-    """What writes a node's audit to `path`, rotated as the log is. Only its owner may read it.
-    A file that cannot be made, as on a full disk, keeps no node from starting."""
+    """Return a writer for a node's audit log, rotated like its log and readable only by its owner.
+
+    The node still starts if the file cannot be created, for example on a full disk.
+    """
 
     def lost(lines: int) -> bytes:
         why = "audit lines were dropped because the disk was too slow or a write failed"
@@ -151,7 +153,7 @@ def audit_writer(path: Path, *, bytes_max: int, files: int) -> LogWriter:
 
 
 def flush(seconds: float = FLUSH_SECONDS) -> None:
-    """Have all lines so far written, if that takes no longer than `seconds`."""
+    """Wait up to `seconds` for all queued lines to be written."""
     for handler in logging.getLogger().handlers:
         if isinstance(handler, BackgroundHandler):
             handler.writer.flush(seconds)

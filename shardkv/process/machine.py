@@ -1,10 +1,9 @@
-"""`shardkv auto --processes 8`: several nodes on one machine by one command, since a node uses one
-core.
+"""`shardkv auto --processes N`: run several nodes on one machine, since each uses one core.
 
-The first one is the node that was asked for. Beside `n1` there are `n1-2`, `n1-3` and so on, each
-with a directory beside the first one's, and with ports ten further up. They join the cluster that
-the first nodes of all machines found, and take their share of its work as any node does. This
-process only starts them, passes signals on, and starts again what died.
+The first node has the requested settings. If it is `n1`, the others are `n1-2`, `n1-3` and so on,
+each with a sibling directory and with ports 10 higher than the previous node's. They join the
+cluster that the first nodes of all machines bootstrap, and take their share of its load like any
+other node. This process only starts the nodes, forwards signals and restarts nodes that exit.
 """
 
 import os
@@ -27,15 +26,17 @@ from shardkv.settings.table import NodeConfig
 
 PORTS_APART: Final = 10
 AGAIN_SECONDS: Final = 2.0
-"""What died is started again after so long ..."""
+"""The delay before a node that exited is restarted."""
 FATAL_EXIT_STATUSES: Final = frozenset({2, 4})
-"""... unless it says by its status that settings or data are wrong: then all stop."""
+"""The exit statuses for invalid settings or data, which stop all nodes instead of restarting
+one.
+"""
 STOP_SECONDS: Final = 15.0
 """How long nodes may take to stop before they are killed."""
 
 
 def node_settings(config: NodeConfig, number: int) -> dict[str, str]:
-    """The settings by which a machine's node `number` (from 1) differs from the one asked for."""
+    """Return the settings that differ between node `number` (counted from 1) and the first node."""
     if number == 1:
         return {}
     found = {"node": f"{config.node}-{number}"}
@@ -48,22 +49,22 @@ def node_settings(config: NodeConfig, number: int) -> dict[str, str]:
 
 
 class Machine:
-    """The processes of one machine's nodes.
+    """The supervisor of one machine's node processes.
 
     Args:
-        commands: Of each node, its arguments after `shardkv`.
-        say: Told each line for standard error.
+        commands: The `shardkv` arguments of each node.
+        say: Called with each line for standard error.
     """
 
     def __init__(self, commands: Sequence[Sequence[str]], say: Callable[[str], None]) -> None:
         self._commands = commands
         self._say = say
-        self._reading, self._writing = os.pipe()  # the nodes stop when this process ends
+        self._reading, self._writing = os.pipe()  # The nodes stop when this process exits.
         self._stop = threading.Event()
         self._signal = signal.SIGTERM
 
     def run(self) -> int:
-        """Until a signal, or until a node cannot run at all; returns the exit status."""
+        """Run until a signal arrives or a node fails fatally, and return the exit status."""
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(number, self._on_signal)
         running = [self._started(command) for command in self._commands]
@@ -93,11 +94,11 @@ class Machine:
             stdin=subprocess.DEVNULL,
             pass_fds=(self._reading,),
             env=without_logins(sources.environment()),
-            start_new_session=True,  # Ctrl-C is for this process, which passes it on
+            start_new_session=True,  # Only this process receives Ctrl-C, and forwards it.
         )
 
     def _stopped(self, running: Sequence["subprocess.Popen[bytes]"]) -> int:
-        """Stop them all; returns 1 if one had to be killed."""
+        """Stop all nodes, and return 1 if any had to be killed."""
         for process in running:
             process.send_signal(self._signal)
         until, killed = time.monotonic() + STOP_SECONDS, 0
@@ -120,16 +121,16 @@ def run(
     file: Path | None,
     say: Callable[[str], None],
 ) -> int:
-    """Run so many nodes until a signal; returns the exit status.
+    """Run `processes` nodes until a signal arrives, and return the exit status.
 
     Args:
-        directory: The first node's.
-        flags: Settings given on the command line.
-        others: What else was given there, for all of them.
-        file: As of `auto.run`.
+        directory: The first node's directory.
+        flags: The settings given on the command line.
+        others: The remaining command-line arguments, passed to every node.
+        file: See `auto.run`.
 
     Raises:
-        ConfigError: as `auto.run`; or a node would have no port, or too long a name.
+        ConfigError: As for `auto.run`, or a node's port would be out of range or its name too long.
     """
     environment = sources.environment()
     named = {} if file is None else addresses(file, environment)

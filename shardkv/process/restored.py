@@ -1,4 +1,4 @@
-"""What a node does differently if `shardkv restore` created its directory."""
+"""Startup behavior of a node whose directory was created by `shardkv restore`."""
 
 import secrets
 import time

@@ -1,7 +1,8 @@
-"""The production process of one node: from the command to the exit status, signals included.
+"""The main function of a node process, including signal handling and the exit status.
 
-Before the node starts: the lock on the directory (exit status 4: no node there; 5: another process
-runs on it); settings (2), and whose directory it is, by its promise, read only (4).
+Before the node starts, this module locks the directory (exit status 4 if it holds no node, 5 if
+another process is using it), loads the settings (2 if invalid), and checks the directory's owner by
+reading its promise file (4 if it differs).
 """
 
 import asyncio
@@ -30,10 +31,13 @@ from shardkv.settings.table import ConfigError, NodeConfig
 log = logging.getLogger("shardkv.node")
 
 CLOSE_SECONDS: Final = 4.0
-"""A stop that takes longer is cut off: nothing of it is needed to be safe."""
+"""The shutdown timeout. Aborting a shutdown is safe."""
 COLLECT_AFTER: Final = (20_000, 10, 10)
-"""When the garbage collector looks: a node makes hundreds of tuples with each frame, and few things
-that refer to each other in a ring; with Python's own 700 it cost a fifteenth of an idle node."""
+"""The garbage collector's thresholds.
+
+A node allocates hundreds of tuples per frame but creates few reference cycles. With Python's
+default of 700, collection took a fifteenth of an idle node's time.
+"""
 
 Beside = Callable[[], Awaitable[None]]
 
@@ -46,16 +50,16 @@ def run(
     lifeline: int | None = None,
     beside: Beside | None = None,
 ) -> int:
-    """Run the node of a directory until SIGINT or SIGTERM; returns the exit status.
+    """Run the node in a directory until SIGINT or SIGTERM, and return the exit status.
 
     Args:
-        flags: Settings given on the command line.
-        file: Settings instead of the directory's `node.yaml`.
-        lifeline: A pipe whose other end the parent holds: the node stops when it ends.
-        beside: Run beside the node as soon as it runs.
+        flags: The settings given on the command line.
+        file: A settings file to use instead of the directory's `node.yaml`.
+        lifeline: The read end of a pipe held by the parent. The node stops when the pipe closes.
+        beside: A background task to start once the node is running.
 
     Raises:
-        DataUnusable, DataInUse, ConfigError, CannotListen: it did not start.
+        DataUnusable, DataInUse, ConfigError, CannotListen: The node failed to start.
     """
     lock = node_directory.NodeLock(directory)
     try:
@@ -71,7 +75,7 @@ def run(
             shard_count.check(directory, settings, nshards)
         check_resources(directory)
         _open_log(directory, settings)
-        if lifeline is None:  # else `up` tells of its nodes
+        if lifeline is None:  # Otherwise `up` reports on its nodes.
             _say_where(directory, settings.config)
         if restored.must_complete_restore(directory, is_child=lifeline is not None):
             # A restored cluster is already bootstrapped, so this replaces the bootstrap task.
@@ -121,7 +125,7 @@ def _open_log(directory: Path, settings: Settings) -> None:
 
 
 def _say_where(directory: Path, chosen: NodeConfig) -> None:
-    """Tell somebody who starts the node at a terminal where its log is: it says no more there."""
+    """Print the log file's path if standard error is a terminal, which gets no further output."""
     if chosen.log_to != "stderr" and os.isatty(logs.STANDARD_ERROR):
         log_file = directory / node_directory.LOG_FILE
         sys.stderr.write(f"starting {chosen.node} at {chosen.client}; logging to {log_file}\n")
@@ -134,7 +138,7 @@ async def _live(
     lifeline: int | None,
     beside: Beside | None,
 ) -> int:
-    """From the start to the stop, whatever asks for it."""
+    """Start the node, run it until a stop is requested, and shut it down."""
     loop = asyncio.get_running_loop()
     stopping: asyncio.Future[str] = loop.create_future()
 
@@ -142,7 +146,7 @@ async def _live(
         if stopping.done():
             log.warning("exiting immediately", extra={"by": why})
             logs.flush()
-            os._exit(0)  # the second request; what is durable is durable
+            os._exit(0)  # This is the second stop request. Exiting loses no durable data.
         stopping.set_result(why)
 
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -161,16 +165,16 @@ async def _live(
         if not stopping.done():
             log.info("running", extra={"client": settings.config.client})
             gc.collect()
-            gc.freeze()  # what lives as long as the process is not walked again and again
+            gc.freeze()  # Exclude long-lived objects from future collections.
             gc.set_threshold(*COLLECT_AFTER)
             async with _beside(beside):
                 await stopping
-        why = stopping.result()  # raises what `end` was told
+        why = stopping.result()  # Raises the error passed to `end`, if any.
         log.info("stopping", extra={"by": why})
     except BaseException:
         try:
             await asyncio.wait_for(node.stop(hand_over=False), CLOSE_SECONDS)
-        except Exception:  # the status is that of what went wrong first
+        except Exception:  # The first error determines the exit status.
             log.exception("shutdown failed")
         raise
     try:
@@ -181,7 +185,7 @@ async def _live(
         logs.flush()
         os._exit(0)
     except Exception:
-        # Of what is cut off here nothing is needed, and who asked for the end gets it.
+        # The remaining shutdown steps are not required for safety, so exit as requested.
         log.exception("shutdown failed")
         logs.flush()
         os._exit(0)
@@ -191,7 +195,7 @@ async def _live(
 
 @asynccontextmanager
 async def _beside(work: Beside | None) -> AsyncIterator[None]:
-    """Run `work` as long as the block lasts. Its failure is told, and stops nothing."""
+    """Run `work` in the background during the block. A failure is only logged."""
     if work is None:
         yield
         return
@@ -210,7 +214,7 @@ async def _beside(work: Beside | None) -> AsyncIterator[None]:
 
 
 async def _unless(stopping: "asyncio.Future[str]", work: Awaitable[None]) -> None:
-    """Await `work`, or give it up when the process shall stop."""
+    """Await `work`, canceling it if the process is asked to stop."""
     task = asyncio.ensure_future(work)
     stopping.add_done_callback(lambda _: task.cancel())
     try:
@@ -227,7 +231,7 @@ async def _unless(stopping: "asyncio.Future[str]", work: Awaitable[None]) -> Non
 def watch_lifeline(
     loop: asyncio.AbstractEventLoop, lifeline: int, stop: Callable[[str], None]
 ) -> None:
-    """Stop when the parent's end of the pipe is closed: by its end, whatever ended it."""
+    """Call `stop` when the parent's end of the pipe closes, which happens however it exits."""
 
     def readable() -> None:
         if not os.read(lifeline, 1):
@@ -239,7 +243,7 @@ def watch_lifeline(
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
-    """uvloop where it is installed: about twice as many messages a second."""
+    """Return uvloop's factory if installed, since it about doubles message throughput."""
     try:
         import uvloop
     except ImportError:

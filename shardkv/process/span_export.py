@@ -1,4 +1,4 @@
-"""Spans of a node on their way to a collector (setting `trace_endpoint`)."""
+"""Export a node's trace spans to an OpenTelemetry collector (the `trace_endpoint` setting)."""
 
 import asyncio
 from contextlib import suppress
@@ -15,17 +15,16 @@ from shardkv.client.engine.tracing import NAME
 from shardkv.node.tracing import Tracing
 
 EXPORT_SECONDS: Final = 1
-"""How long one batch may take on its way to the collector. A node that stops
-waits no longer either."""
+"""The timeout for exporting one batch, which also limits the wait at shutdown."""
 
 
 class SpanExportThread:
-    """Sends a node's spans to a collector, by OTLP over HTTP, from a thread of its own.
+    """An exporter that sends spans over OTLP/HTTP from a dedicated thread.
 
     Args:
-        endpoint: `http://host:4318`.
-        per_million: Of a million requests that begin here, so many are traced. For a request that
-            comes with a `traceparent`, that decides.
+        endpoint: The collector's URL, such as `http://host:4318`.
+        per_million: The sampling rate for traces that start on this node. A request with a
+            `traceparent` follows that header's sampling decision.
     """
 
     def __init__(self, endpoint: str, per_million: int, node: str) -> None:
@@ -39,8 +38,7 @@ class SpanExportThread:
         self.tracing = Tracing(self._provider, node)
 
     async def close(self) -> None:
-        """Send what is left, but only for a moment: a node that stops does not wait for a
-        collector that is away."""
+        """Flush the remaining spans, waiting at most `EXPORT_SECONDS` for the collector."""
         loop = asyncio.get_running_loop()
         done = loop.create_future()
 
@@ -50,7 +48,7 @@ class SpanExportThread:
 
         def shut() -> None:
             self._provider.shutdown()
-            with suppress(RuntimeError):  # the loop did not wait, and is closed
+            with suppress(RuntimeError):  # The event loop stopped waiting and is closed.
                 loop.call_soon_threadsafe(ended)
 
         Thread(target=shut, name="spans", daemon=True).start()

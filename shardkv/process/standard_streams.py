@@ -1,9 +1,9 @@
-"""Standard output and error for a server: nobody who fails to read them can hold it up.
+"""Non-blocking standard output and error, so that a stalled reader cannot block a server.
 
-Whoever started the process may hold a pipe and not read it. Once that is full, a write to it waits
-for ever. Our own log is written by a thread (`log_writer.py`). But gRPC writes lines of its own,
-from threads that it needs, and so do Python and `shardkv up`. So these descriptors are made not to
-wait. What finds no room there is lost.
+The parent process may hold a pipe without reading it, and a write to a full pipe blocks forever.
+The node's log is written by a thread (`log_writer.py`), but gRPC writes its own lines from threads
+that it depends on, and Python and `shardkv up` also write directly. These descriptors are therefore
+made non-blocking, and output that does not fit is dropped.
 """
 
 import contextlib
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
 PIECE_BYTES: Final = select.PIPE_BUF
-"""If a pipe can be written to at all, it has room for so much."""
+"""The number of bytes that a writable pipe is guaranteed to accept."""
 PATIENCE_SECONDS: Final = 0.25
-"""How long a reader that is only slow is waited for."""
+"""How long to wait for a slow reader."""
 SOCKET_MICROSECONDS: Final = 10_000
-"""How long a write to a socket may wait, such as to the system's journal."""
+"""The send timeout for a socket, such as that of the system journal."""
 
 
 def make_streams_nonblocking() -> None:
-    """Let nothing that this process writes for people wait for a reader, from here on."""
+    """Keep later writes to standard output and error from blocking on a reader."""
     for descriptor, name in ((1, "stdout"), (2, "stderr")):
-        with contextlib.suppress(OSError):  # it is closed, or of a kind that cannot be changed
+        with contextlib.suppress(OSError):  # The descriptor is closed or cannot be changed.
             _loosen(descriptor)
         stream = getattr(sys, name)
         if isinstance(stream, io.TextIOWrapper) and _number_of(stream) == descriptor:
@@ -40,9 +40,9 @@ def make_streams_nonblocking() -> None:
 
 
 class BestEffortWriter(io.RawIOBase):
-    """Writes to a descriptor while that takes something, and drops the rest.
+    """A writer that writes as much as a descriptor accepts and drops the rest.
 
-    After a reader was waited for in vain, no more time is spent on it until it has read.
+    After one timeout, it does not wait again until the reader has made progress.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -68,7 +68,7 @@ class BestEffortWriter(io.RawIOBase):
                 rest = rest[os.write(self._descriptor, rest[:PIECE_BYTES]) :]
             except BlockingIOError:
                 continue
-            except OSError:  # nobody reads it any more, or its disk is full: the work goes on
+            except OSError:  # The pipe is broken or the disk is full. Drop the output.
                 break
         return len(view)
 
@@ -95,9 +95,9 @@ def _number_of(stream: io.TextIOWrapper) -> int | None:
 
 
 def _loosen(descriptor: int) -> None:
-    """Have a write fail where it would wait.
+    """Make writes to a descriptor fail instead of blocking.
 
-    A file on a disk stays as it is: there nobody can be told not to wait.
+    Regular files are left unchanged, because they do not support non-blocking writes.
     """
     kind = os.fstat(descriptor).st_mode
     if stat.S_ISSOCK(kind):
@@ -105,15 +105,18 @@ def _loosen(descriptor: int) -> None:
     elif stat.S_ISFIFO(kind):
         try:
             _open_again(descriptor)
-        except OSError:  # of another user, who made the pipe, or nobody has its other end
+        except OSError:  # The pipe belongs to another user or has no reader.
             os.set_blocking(descriptor, False)
     elif stat.S_ISCHR(kind):
         _open_again(descriptor)
 
 
 def _open_again(descriptor: int) -> None:
-    """Open the same pipe or terminal for this process alone. That writes do not wait belongs to the
-    open file, which the shell and others may share."""
+    """Reopen a pipe or terminal as non-blocking for this process only.
+
+    `O_NONBLOCK` belongs to the open file description, which the shell and other processes may
+    share.
+    """
     flags = os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
     own = os.open(f"/proc/self/fd/{descriptor}", flags)
     try:
@@ -123,6 +126,6 @@ def _open_again(descriptor: int) -> None:
 
 
 def _bound_socket(descriptor: int) -> None:
-    """A socket cannot be opened again. So whoever shares it waits no longer than this, too."""
+    """Set a send timeout. A socket cannot be reopened, so this affects every process sharing it."""
     with socket.socket(fileno=os.dup(descriptor)) as shared:
         shared.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, pack("ll", 0, SOCKET_MICROSECONDS))

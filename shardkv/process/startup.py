@@ -12,17 +12,18 @@ COLLECT_AFTER_OBJECTS: Final = 100_000
 
 
 def restore_sigterm() -> None:
-    """Let SIGTERM end this process like any other, until there is a handler that does more.
+    """Make SIGTERM terminate this process until a more specific handler is installed.
 
-    A container's first process receives only the signals for which it has a handler.
+    PID 1 in a container receives only the signals for which it has a handler.
     """
     if os.getpid() == 1:
         signal.signal(signal.SIGTERM, lambda *_: os._exit(ENDED))
 
 
 def silence_grpc() -> None:
-    """For a command whose standard error is for people: gRPC would add a line of its own to each
-    handshake that fails. To be called before gRPC is imported."""
+    """Keep gRPC from logging each failed handshake to standard error. Call before importing
+    gRPC.
+    """
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 
 

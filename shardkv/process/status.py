@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 class StatusReporter:
-    """Build the reports of one node from its current state.
+    """The builder of one node's status reports.
 
     Args:
         cluster: The cluster ID.

@@ -1,21 +1,22 @@
-"""`shardkv up`: a cluster of real node processes on this machine.
+"""`shardkv up`: run a cluster of node processes on this machine.
 
-It is a loop that reads what is there and does the next missing step, under a lock on the directory.
-So running it again finishes what a crash left:
+The command locks the directory, observes the current state and executes the next missing step, so
+running it again after a crash finishes the job:
 
-1. If no cluster is there, write `founding.yaml` (all that is wished for, and the cluster's id,
-   drawn now), make the nodes' directories, then rename the file to `cluster.yaml`. From then on the
-   directories must be there.
-2. Start a process for each node, unless one runs already (`shardkv node`, by hand). That one is
-   left to whoever started it, and only started again if it ends before all is ready.
-3. Give birth to the controller and the groups, and let them grow (`admin/bootstrap.py`).
-4. Protect the cluster if `admin_password_file` says so. Let the founding groups join, all in one
-   configuration, and note that in `founded`. From then on the truth about who holds what is the
-   controller's configuration and the groups' own logs, and the file only says how the cluster was
-   founded. So step 3 does not make a node a member again that was replaced since.
+1. If there is no cluster, write `founding.yaml` with the full layout and a new cluster ID, create
+   the node directories, and rename the file to `cluster.yaml`. From then on, the directories must
+   exist.
+2. Start a process for each node that is not already running. A node started manually with `shardkv
+   node` is not managed, and is restarted only if it exits before the cluster is ready.
+3. Bootstrap the controller and the groups, and add their members (`admin/bootstrap.py`).
+4. Enable authentication if `admin_password_file` is set, join the initial groups in one
+   configuration, and record that in the file `founded`. From then on, the controller's
+   configuration and the groups' logs are the source of truth for placement, and `cluster.yaml` only
+   describes the initial layout. Step 3 therefore never adds back a node that has since been
+   replaced.
 
-Each node gets the reading end of a pipe whose writing end only this process holds. When this
-process ends, even by kill -9, the nodes see the end of the pipe and stop.
+Each node inherits the read end of a pipe whose write end only this process holds. When this process
+exits, even by `kill -9`, the nodes see end-of-file and stop.
 """
 
 import asyncio
@@ -66,25 +67,23 @@ from shardkv.util import portable
 
 log = logging.getLogger("shardkv.launcher")
 START_SECONDS: Final = 180.0
-"""How long it may take from the start of the processes until every group has all its voters,
-and every node knows."""
+"""The startup timeout, until every group has all its voters and every node knows that."""
 RESTORED_SECONDS: Final = 1800.0
-"""How long the groups of a restored cluster may take to be copied to all their nodes."""
+"""The timeout for replicating the groups of a restored cluster to all their nodes."""
 QUIET_SECONDS: Final = 5.0
-"""After so long it is said what is waited for."""
+"""The interval between "waiting for" messages."""
 STOP_SECONDS: Final = 10.0
 """How long a node may take to stop before it is killed."""
 REDIS_BESIDE_CLIENT: Final = 3
 OWN_VARIABLES: Final = ("node", "client", "peer", "http", "seeds", "shards")
-"""Settings that differ from node to node, or belong to the cluster. Nodes do not take them
-from the environment."""
+"""Node-specific and cluster-wide settings that nodes do not inherit from the environment."""
 
 
 class NodeProcess(ABC):
-    """A node's process, whoever started it.
+    """A node's process, started by `up` or externally.
 
     Args:
-        shared: A file of settings that it is started with, beside its own.
+        shared: A settings file shared by all nodes.
     """
 
     def __init__(self, name: str, place: NodeEntry, shared: Path | None) -> None:
@@ -96,33 +95,30 @@ class NodeProcess(ABC):
 
     @abstractmethod
     def end(self) -> str:
-        """How it ended; "" while it runs."""
+        """Describe how the process exited, or return "" while it is running."""
 
     def obituary(self) -> str:
-        """What became of it, and the command that starts it again."""
+        """Describe how the process exited and how to restart it."""
         return f"{self.name} {self.end()}; restart it with: {shlex.join(self.command)}"
 
 
 def _inherited() -> dict[str, str]:
-    """The environment of a node's process."""
+    """Return the environment for a node process."""
     own = {sources.variable(key) for key in OWN_VARIABLES}
     given = without_logins(sources.environment())
     return {key: value for key, value in given.items() if key not in own}
 
 
 def _common(shared: Path | None) -> NodeConfig:
-    """The settings that all nodes have."""
+    """Return the settings that all nodes share."""
     return sources.load(flags={"node": "n1"}, environment=_inherited(), file=shared).config
 
 
 class ExternalProcess(NodeProcess):
-    """One that ran before `up` did, and is left to whoever started it."""
+    """A node process that was running before `up` started, and that `up` does not stop."""
 
     def __init__(self, name: str, place: NodeEntry, shared: Path | None, pid: int) -> None:
-        """
-        Raises:
-            ProcessLookupError: it has ended meanwhile.
-        """
+        """Attach to the process, or raise `ProcessLookupError` if it has already exited."""
         super().__init__(name, place, shared)
         self._pid = pid
         self._handle = portable.process_descriptor(pid)
@@ -153,13 +149,13 @@ def _begun(command: list[str], lifeline: int, stdout: int) -> "subprocess.Popen[
         stdin=subprocess.DEVNULL,
         stdout=stdout,
         pass_fds=(lifeline,),
-        start_new_session=True,  # Ctrl-C on the terminal is for `up`, which stops its nodes
+        start_new_session=True,  # Only `up` receives Ctrl-C, and then stops its nodes.
         env=_inherited(),
     )
 
 
 class GatewayProcess:
-    """`shardkv redis` beside the first node. It keeps nothing, so it is simply killed."""
+    """The `shardkv redis` process next to the first node. It is stateless, so it is just killed."""
 
     def __init__(self, file: ClusterFile, lifeline: int) -> None:
         host, _, port = file.endpoints[0].rpartition(":")
@@ -169,7 +165,7 @@ class GatewayProcess:
         self.told = False
 
     async def url(self) -> str:
-        """Once it serves; "": it has ended, and said why."""
+        """Wait for the gateway's URL, or return "" if it exited after printing an error."""
         assert self.process.stdout is not None
         return (await asyncio.to_thread(self.process.stdout.readline)).decode().strip()
 
@@ -179,7 +175,7 @@ class GatewayProcess:
 
 
 class ChildProcess(NodeProcess):
-    """One that `up` started, and that ends with it."""
+    """A node process that `up` started and that exits with it."""
 
     def __init__(self, name: str, place: NodeEntry, shared: Path | None, lifeline: int) -> None:
         super().__init__(name, place, shared)
@@ -187,7 +183,7 @@ class ChildProcess(NodeProcess):
 
     @property
     def status(self) -> int | None:
-        """The exit status (negative: the signal that killed it); None while it runs."""
+        """The exit status, the negated signal number if killed, or None while running."""
         return self.process.poll()
 
     def end(self) -> str:
@@ -198,13 +194,13 @@ class ChildProcess(NodeProcess):
 
 
 class Launcher:
-    """Runs the node processes of one cluster until it is told to stop.
+    """The supervisor of one cluster's node processes.
 
     Args:
-        shared: A file of settings for all nodes.
-        say: Told each line for standard output.
-        warn: Told each line for standard error.
-        redis: Whether a gateway for Redis clients runs, too.
+        shared: A settings file shared by all nodes.
+        say: Called with each line for standard output.
+        warn: Called with each line for standard error.
+        redis: Whether to run a Redis gateway as well.
     """
 
     def __init__(
@@ -227,10 +223,10 @@ class Launcher:
         self._waits_for = ""
 
     async def run(self) -> int:
-        """Start the nodes, found what is missing, stay until a signal; returns the exit status."""
+        """Start the nodes, finish the bootstrap, run until a signal, and return the exit status."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            # Under `nohup` SIGHUP is ignored, and stays so.
+            # Under `nohup`, SIGHUP must stay ignored.
             if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
                 loop.add_signal_handler(number, self._on_signal)
         watch: asyncio.Task[None] | None = None
@@ -263,7 +259,7 @@ class Launcher:
         return status or (1 if killed and self._signals < 2 else 0)
 
     async def _start_gateway(self) -> int:
-        """Returns 0, or the exit status of why it failed."""
+        """Start the Redis gateway, and return 0 or its failure status."""
         self._gateway = GatewayProcess(self._file, self._reading)
         if url := await self._gateway.url():
             # Wire format: scripts parse this line.
@@ -275,7 +271,7 @@ class Launcher:
         return ChildProcess(name, place, self._shared, self._reading)
 
     def _found(self, name: str, place: NodeEntry) -> ExternalProcess | None:
-        """The process that runs on the node's directory already; None if there is none."""
+        """Return the process already running in the node's directory, or None."""
         pid = node_directory.running_pid(Path(place.data))
         if pid is None:
             return None
@@ -300,8 +296,7 @@ class Launcher:
             self._kill_all()
 
     async def _until_ready(self) -> int:
-        """Bring the cluster to where every node can serve. Returns the exit status:
-        0, or why it failed."""
+        """Bring every node to a serving state, and return 0 or a failure status."""
         files = tls.of_environment(sources.environment())
         secured = files.dialling() if files is not None else None
         cluster = bytes.fromhex(self._file.cluster)
@@ -326,12 +321,12 @@ class Launcher:
             await transport.close()
 
     def _secret(self) -> bytes:
-        """What the nodes share: this process founds the cluster with them."""
+        """Return the node secret, which this process uses to authenticate during the bootstrap."""
         place = next(iter(self._file.nodes.values()))
         return node_secret.read(Path(place.data), _common(self._shared).node_secret_file)
 
     async def _first_of(self, *tasks: asyncio.Task[Any]) -> None:
-        """Wait until one of them is over, and say now and then what that takes."""
+        """Wait for any of the tasks to finish, periodically reporting what is pending."""
         while True:
             done, _ = await asyncio.wait(
                 tasks, timeout=QUIET_SECONDS, return_when=asyncio.FIRST_COMPLETED
@@ -363,7 +358,8 @@ class Launcher:
                 )
                 finish = partial(complete_restore, client=client, transport=transport)
                 await self._grow_restored(operator, founders, finish)
-                deadline = asyncio.get_running_loop().time() + START_SECONDS  # it may take long
+                # Replication may have taken a long time.
+                deadline = asyncio.get_running_loop().time() + START_SECONDS
                 await join_initial_groups(client, operator, founders, deadline=deadline)
                 await self._until_users_are_known(deadline)
                 cluster_file.replace_file(founded, "Step 4 of `shardkv up` is done.\n")
@@ -379,8 +375,11 @@ class Launcher:
             await client.close()
 
     async def _until_users_are_known(self, deadline: float) -> None:
-        """Wait until every new node has stored the table of users. A node refuses clients until
-        then, and would keep refusing them if the controller lost its quorum."""
+        """Wait until every new node has stored the user table.
+
+        A node rejects clients until then, and would keep rejecting them if the controller lost its
+        quorum.
+        """
         for name, place in self._file.nodes.items():
             self._waits_for = f"{name} to receive the user table"
             while access_file.read(Path(place.data)) is None:
@@ -394,9 +393,9 @@ class Launcher:
         founders: list[GroupSpec],
         finish: Callable[[Path], Awaitable[None]],
     ) -> None:
-        """Give the groups of a restored cluster all their voters: a restore leaves each with one.
+        """Add the remaining voters to the groups of a restored cluster, which start with one each.
 
-        Cut off anywhere, the next `up` goes on: the mark goes when all is done.
+        The marker file is deleted last, so the next `up` resumes after an interruption.
         """
         mark = Path(next(iter(self._file.nodes.values())).data).parent / cluster_file.GROWING
         if not mark.exists():
@@ -408,13 +407,13 @@ class Launcher:
         cluster_file.sync_directory(mark.parent)
 
     async def _introduce(self, operator: Operator, deadline: float) -> None:
-        """Print a line for each node, in order, as soon as the node answers."""
+        """Print a line for each node, in order, as soon as the node responds."""
         waiting = list(self._processes.values())
         while waiting:
             seen = await operator.observe()
             while waiting and (status := seen[waiting[0].name]) is not None:
                 if status.state == "stopping":
-                    break  # `_first_death` starts it again when it has ended
+                    break  # `_first_death` restarts the node after it exits.
                 node = waiting.pop(0)
                 # Wire format: `shardkv demo` and the benchmarks split this line into words.
                 self._say(f"{node.name} client {node.place.client} pid {status.pid}")
@@ -427,8 +426,11 @@ class Launcher:
                 await asyncio.sleep(0.05)
 
     async def _first_death(self) -> ChildProcess:
-        """The first process of ours that ends. If one that ran before ends, it is started again by
-        us: it was on its way out, as nodes are when their `up` was killed."""
+        """Wait for a child process to exit and return it.
+
+        An external process that exits is restarted as a child. It was probably already shutting
+        down, as nodes do after their `up` was killed.
+        """
         while True:
             for name, process in self._processes.items():
                 if not process.end():
@@ -446,7 +448,7 @@ class Launcher:
         return status if status > 0 else 1
 
     async def _watch(self) -> None:
-        """Say when a node ends, and what would start it again; but start nothing."""
+        """Report each process that exits, with its restart command, but do not restart it."""
         while True:
             for process in self._processes.values():
                 if process.end() and not process.told:
@@ -461,9 +463,9 @@ class Launcher:
             await asyncio.sleep(0.2)
 
     async def _stop_all(self) -> bool:
-        """Stop every node that `up` started; returns whether one had to be killed.
+        """Stop every node that `up` started, and return whether any had to be killed.
 
-        They get SIGINT, on which a node stops without handing leaderships on: all nodes go.
+        The nodes get SIGINT, which skips leadership transfers, because all of them are stopping.
         """
         running = [node for node in self._own if not node.end()]
         for node in running:
@@ -495,21 +497,21 @@ def up(
     warn: Callable[[str], None],
     redis: bool = False,
 ) -> int:
-    """Run a cluster until SIGINT or SIGTERM; returns the exit status.
+    """Run a cluster until SIGINT or SIGTERM, and return the exit status.
 
     Args:
-        plan: One that `foreseen` has let pass.
+        plan: Options that `preview_cluster` has validated.
 
     Raises:
-        ConfigError, DataUnusable, AddressInUse, DataInUse: nothing was started.
+        ConfigError, DataUnusable, AddressInUse, DataInUse: Nothing was started.
     """
     password_file = _common(plan.config).admin_password_file
     with location_check.unusable(plan.data):
         if password_file is not None and not (plan.data / FOUNDED).exists():
-            admin_password(password_file)  # what is wrong with it is said before anything is made
+            admin_password(password_file)  # Validate the password before creating anything.
         plan.data.mkdir(parents=True, exist_ok=True)
         if not any((plan.data / name).exists() for name in (cluster_file.NAME, FOUNDING)):
-            check_vacant(plan.data)  # before the lock, which is a file, too
+            check_vacant(plan.data)  # Check this before the lock file is created.
         lock = DirectoryLock(plan.data)
     try:
         with location_check.unusable(plan.data):

@@ -1,1 +1,1 @@
-"""A group has lost its majority for good: what is left, and how it goes on."""
+"""Disaster recovery for a group that has permanently lost its quorum."""

@@ -1,6 +1,6 @@
-"""An operator's way out when nothing is left of a group: it is given up, and its shards begin anew.
+"""Abandon a group that has lost all its replicas, so that its shards restart empty elsewhere.
 
-What was decided stands in the controller's log, so this may be cut off and begun again.
+The decision is recorded in the controller's log, so the operation can be interrupted and run again.
 """
 
 import asyncio
@@ -29,17 +29,19 @@ from shardkv.recovery.assessment import RecoveryRefused
 from shardkv.recovery.survivors import PAUSE_SECONDS, Survivors
 
 SETTLES_SECONDS: Final = 1.5
-"""The pause between two looks at what groups hold. Longer than a group waits for another's answer
-(`migration.peers.ASK_SECONDS`)."""
+"""The pause between two observations of the groups' shards.
+
+It exceeds the timeout of a request between groups (`migration.peers.ASK_SECONDS`).
+"""
 LOOKS_MAX: Final = 20
 
 
 class Abandoner(Survivors):
-    """Finds out what is lost with a group, and tells the controller to give it up.
+    """The procedure that determines what is lost with a group and has the controller abandon it.
 
     Args:
-        nodes: Node name -> where it takes clients' calls; every node, also those that are down.
-        progress: Told each thing that was done.
+        nodes: The client address of every node, by name, including nodes that are down.
+        progress: Called after each completed step.
     """
 
     def __init__(
@@ -57,20 +59,23 @@ class Abandoner(Survivors):
         although_held: bool = False,
         lost_too: Collection[int] = (),
     ) -> tuple[ConfigNumber, Losses]:
-        """Give up a group of which nothing is left; returns the configuration that says so, and
-        what is lost.
+        """Abandon a group with no surviving replica.
 
         Args:
-            although_held: Whether what is still on a disk may be lost: rows of lost shards at a
-                former owner, and replicas that stopped because of an error.
-            lost_too: Other groups of which nothing is left, which are to be given up next. Nobody
-                can say what they held, and others may wait for them until then.
+            although_held: Whether data that is still on a disk may be discarded: rows of lost
+                shards at a previous owner, and replicas that stopped with an error.
+            lost_too: Other fully lost groups that will be abandoned next. Their shards cannot be
+                inspected, and other groups may be blocked on them until then.
+
+        Returns:
+            The number of the configuration that abandons the group, and the losses.
 
         Raises:
-            RecoveryRefused: something is left of the group, or of a shard that cannot be kept.
-            Unavailable: another group has no leader, so what it holds is not known; or it is
-                decided, and the groups that waited do not get on in time.
-            ChangeRefused, ShardCtrlerError: by the controller.
+            RecoveryRefused: A replica of the group survives, or data of a shard that cannot be kept
+                still exists.
+            Unavailable: Another group has no leader, so its shards are unknown; or the decision is
+                committed, but the blocked groups did not catch up in time.
+            ChangeRefused, ShardCtrlerError: A controller request failed.
         """
         view = await client.newest()
         record, lost = await self.to_abandon(
@@ -88,11 +93,12 @@ class Abandoner(Survivors):
     async def was_abandoned(
         self, client: ControllerClient, gid: int, *, deadline: float, lost_too: Collection[int] = ()
     ) -> ConfigNumber | None:
-        """If a group was given up already: the newest configuration, once the groups that waited
-        have got on. None: it was not.
+        """Return the newest configuration number if the group is already abandoned, or else None.
+
+        Unless `lost_too` is given, this first waits for the blocked groups to catch up.
 
         Raises:
-            Unavailable: as `abandon`.
+            Unavailable: See `abandon`.
         """
         view = await client.newest()
         record = view.directory.groups.get(GroupId(gid))
@@ -111,10 +117,10 @@ class Abandoner(Survivors):
         although_held: bool,
         lost_too: Collection[int] = (),
     ) -> tuple[GroupRecord, Losses]:
-        """What `abandon` would do now; nothing is done.
+        """Return what `abandon` would do, without changing anything.
 
         Raises:
-            RecoveryRefused, Unavailable, ShardCtrlerError: as `abandon`.
+            RecoveryRefused, Unavailable, ShardCtrlerError: See `abandon`.
         """
         record = await self._fully_lost(view, gid, although_held=although_held)
         if not any(other != gid for other in view.config.groups):
@@ -143,10 +149,10 @@ class Abandoner(Survivors):
         return record, lost
 
     async def _fully_lost(self, view: View, gid: int, *, although_held: bool) -> GroupRecord:
-        """What the controller knows of a group of which no node that answers holds anything.
+        """Return the controller's record of a group that has no replica on any responding node.
 
         Raises:
-            RecoveryRefused: there is no such group, or a node does hold something.
+            RecoveryRefused: The group does not exist, or a node still holds a replica.
         """
         record = view.directory.groups.get(GroupId(gid))
         if gid == CONTROLLER or record is None or record.uuid == RETIRED:
@@ -158,7 +164,8 @@ class Abandoner(Survivors):
                 f"{found.choice.last_index}; run `shardkv ctl recover plan {gid}` to see what "
                 "can be recovered"
             )
-        if found.left and not although_held:  # it may do again what it stopped at, for ever
+        # The replica may hit the same error after every restart.
+        if found.left and not although_held:
             stopped = found.left[0]
             raise RecoveryRefused(
                 f"{stopped.node} still has group {gid} on its disk, but the replica has "
@@ -168,19 +175,18 @@ class Abandoner(Survivors):
         return record
 
     async def losses(self, client: ControllerClient, view: View, gid: int) -> Losses:
-        """What would become of the shards of a group that is given up, by what the other groups
-        hold now.
+        """Return what abandoning a group would do to its shards, given what other groups hold now.
 
-        The last words of the lost group may still have an effect: a yes after which a source drops
-        its shard, or the end of a copy. A plan that counts on rows which are about to go would give
-        a shard to a group that no longer has it, and no group could ever take that configuration.
-        So two looks must find the same, and all that was logged at the first one must be applied at
-        the second.
+        The lost group's last messages may still take effect: a confirmation after which a source
+        deletes its shard, or the end of a shard transfer. A plan that relied on rows about to be
+        deleted would assign a shard to a group that no longer has it, and no group could ever apply
+        that configuration. Two consecutive observations must therefore agree, and every entry
+        logged at the first must be applied at the second.
 
         Raises:
-            Unavailable: a group that may hold one of the shards has no leader, so what it holds is
-                not known; or what the groups hold goes on changing.
-            ShardCtrlerError: the controller does not tell the history.
+            Unavailable: A group that may hold one of the shards has no leader, or the groups'
+                shards keep changing.
+            ShardCtrlerError: The controller did not return the configuration history.
         """
         found, others = await self._losses(client, view, gid)
         for _ in range(LOOKS_MAX):
@@ -198,7 +204,7 @@ class Abandoner(Survivors):
     async def _losses(
         self, client: ControllerClient, view: View, gid: int
     ) -> tuple[Losses, Mapping[GroupId, ReplicaStatus]]:
-        """The same by a single look, and the status of the other groups' leaders."""
+        """Return the losses from a single observation, and the status of the other leaders."""
         seen = await Operator(self._transport, self._nodes).observe()
         others = _leaders(view, gid, seen)
         silent = await self._unheard(client, view, gid, others)
@@ -222,9 +228,11 @@ class Abandoner(Survivors):
         gid: int,
         others: Mapping[GroupId, ReplicaStatus],
     ) -> GroupId | None:
-        """A group without a leader that may hold a shard which no later owner has taken;
-        None if there is none. Groups that have left are looked at too, since their shards
-        may still be there."""
+        """Return a leaderless group that may hold a shard that no later owner has received, or
+        None.
+
+        Groups that have left are included, since they may still hold shards.
+        """
         held = {other: _holds(status) for other, status in others.items()}
         unsettled = dict.fromkeys(range(len(view.config.shards)))
         at = view.config
@@ -236,7 +244,7 @@ class Abandoner(Survivors):
                         return owner
                     if not retired and shard in held[owner]:
                         unsettled.pop(shard, None)
-                        break  # nobody before it has it
+                        break  # No earlier owner has the shard.
                 else:
                     if at.previous[shard] == NO_GROUP:
                         del unsettled[shard]
@@ -247,7 +255,7 @@ class Abandoner(Survivors):
     async def _all_at(
         self, client: ControllerClient, number: ConfigNumber, deadline: float
     ) -> None:
-        """Wait until every group that takes part has come to a configuration, and has settled."""
+        """Wait until every joined group has reached a configuration and finished its migrations."""
         loop = asyncio.get_running_loop()
         operator = Operator(self._transport, self._nodes)
         while True:
@@ -264,7 +272,7 @@ class Abandoner(Survivors):
 
 
 def _leaders(view: View, gid: int, seen: Seen) -> dict[GroupId, ReplicaStatus]:
-    """The status of each other group's leader, if it has one; also of groups that have left."""
+    """Return the leader's status for each other group that has one, including groups that left."""
     found = {}
     for other, record in view.directory.groups.items():
         leader = leader_of(other, seen)
@@ -274,7 +282,7 @@ def _leaders(view: View, gid: int, seen: Seen) -> dict[GroupId, ReplicaStatus]:
 
 
 def _holds(status: ReplicaStatus) -> frozenset[int]:
-    """The shards whose rows a group has."""
+    """Return the shards whose data a group holds."""
     return frozenset(one.shard for one in status.shards if one.phase != "arriving")
 
 
@@ -284,7 +292,7 @@ def _is_retired(view: View, gid: GroupId) -> bool:
 
 
 def _waits(config: ShardConfig, number: int, seen: Seen) -> str:
-    """What keeps the groups from being settled at `number` or later; "" if nothing does."""
+    """Return why some group is not yet stable at configuration `number` or later, or ""."""
     for gid in config.groups:
         leader = leader_of(gid, seen)
         if leader is None:

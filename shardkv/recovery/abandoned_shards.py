@@ -1,4 +1,4 @@
-"""What becomes of the shards of a group that is given up. Pure."""
+"""Compute what happens to the shards of an abandoned group. This module performs no I/O."""
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -13,16 +13,18 @@ from shardkv.protocol.admin import ReplicaStatus
 
 
 class Losses(NamedTuple):
-    """What becomes of the shards of a group that is given up."""
+    """The outcome for the shards of an abandoned group."""
 
-    kept: tuple[tuple[ShardId, GroupId], ...]  # whole, at the group that was to give them away
-    owned: tuple[ShardId, ...]  # that the group owned, and no other group has
-    awaited: tuple[ShardId, ...]  # that were on their way from the group to another one
+    kept: tuple[tuple[ShardId, GroupId], ...]  # intact at the source of a pending migration
+    owned: tuple[ShardId, ...]  # lost: owned by the abandoned group
+    awaited: tuple[ShardId, ...]  # lost: migrating from the abandoned group to another
     given_on: tuple[tuple[ShardId, GroupId], ...]
-    """Lost shards of which a former owner still has rows: save those first."""
+    """Lost shards whose rows still exist at a previous owner and should be backed up first."""
     stale: tuple[tuple[ShardId, GroupId], ...]
-    """Shards that are not lost, but were frozen to go to the group: it may have served them since,
-    and what was written to them there is gone."""
+    """Shards that survive but had been frozen for migration to the abandoned group.
+
+    That group may have served them since, and any writes that it accepted are lost.
+    """
 
     @property
     def lost(self) -> tuple[ShardId, ...]:
@@ -32,16 +34,16 @@ class Losses(NamedTuple):
 def losses(
     gid: GroupId, history: Sequence[ShardConfig], others: Mapping[GroupId, ReplicaStatus]
 ) -> Losses:
-    """What would become of each shard if group `gid` is given up (pure).
+    """Return what would happen to each shard if group `gid` were abandoned.
 
-    A shard whose rows another group has is in danger only if its way from there leads over `gid`,
-    by a configuration that the holder has taken or will come to. Of those shards, one is kept where
-    it is if it would go nowhere but to `gid` from there: its holder was never told that `gid` had
-    taken it over.
+    A shard that another group holds is at risk only if its migration path from there passes through
+    `gid`, in a configuration that the holder has applied or will apply. Such a shard stays with its
+    holder if `gid` is its only destination, because the holder never received confirmation that
+    `gid` had taken it over.
 
     Args:
-        history: The configurations from the oldest that one of the others stands at to the newest.
-        others: The other groups, as their leaders' applied state shows them.
+        history: The configurations from the oldest that another group is at to the newest.
+        others: The applied state of the other groups' leaders.
     """
     config = history[-1]
     kept: list[tuple[ShardId, GroupId]] = []
@@ -69,8 +71,10 @@ def losses(
 def _way(
     shard: ShardId, history: Sequence[ShardConfig], others: Mapping[GroupId, ReplicaStatus]
 ) -> tuple[GroupId | None, list[GroupId]]:
-    """The group that has a shard's rows, and the owners after it up to the newest configuration. If
-    several groups have copies, the latest of them counts; if none has, it is None."""
+    """Return the group that holds a shard's rows, and the later owners up to the newest one.
+
+    If several groups hold the shard, the most recent one counts. If none does, the holder is None.
+    """
     found: tuple[bool, int, GroupId, int] | None = None
     for gid in sorted(others):
         for one in others[gid].shards:
@@ -95,8 +99,10 @@ def _was_of(
     history: Sequence[ShardConfig],
     others: Mapping[GroupId, ReplicaStatus],
 ) -> bool:
-    """Whether a shard that no other group has may be with `gid`. If not, it is new, and nobody
-    has created it yet."""
+    """Return whether `gid` may have a shard that no other group holds.
+
+    If not, the shard is new and has not been created yet.
+    """
     return any(gid in (config.shards[shard], config.previous[shard]) for config in history) or any(
         (one.shard, one.other) == (shard, gid)
         for status in others.values()

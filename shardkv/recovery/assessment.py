@@ -1,4 +1,4 @@
-"""Judges what is left of a group without a majority, and puts it into words. Pure."""
+"""Assess and describe the surviving replicas of a group that has lost its quorum, without I/O."""
 
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
@@ -9,24 +9,24 @@ from shardkv.protocol.recovery import SurvivingReplica, Voter
 
 
 class RecoveryRefused(ShardKVError):
-    """It must not be done, or there is no need to; nothing was changed."""
+    """The recovery is unsafe or unnecessary. Nothing was changed."""
 
 
 class Assessment(NamedTuple):
-    """What is left, judged."""
+    """The assessment of a group's surviving replicas."""
 
     gid: int
-    left: tuple[SurvivingReplica, ...]  # the longest first
-    silent: tuple[str, ...]  # nodes that did not answer, and voters of which nothing is left
-    choice: SurvivingReplica | None  # the longest that runs; None: there is none to go on from
-    alive: bool  # a majority lives, or somebody leads: there is nothing to recover
-    safe: bool  # every majority has a survivor, so no acknowledged write is gone with `choice`
-    commit: int  # the highest that is known
-    former: bool = False  # it was recovered before, and nothing is left of the newer group
+    left: tuple[SurvivingReplica, ...]  # longest log first
+    silent: tuple[str, ...]  # unresponsive nodes, and the nodes of missing voters
+    choice: SurvivingReplica | None  # the running replica with the longest log, if any
+    alive: bool  # the group has a quorum or a leader, so it needs no recovery
+    safe: bool  # every quorum includes a survivor, so `choice` has every acknowledged write
+    commit: int  # the highest known commit index
+    former: bool = False  # the survivors predate an earlier recovery
 
     @property
     def longer(self) -> SurvivingReplica | None:
-        """A replica that holds more than the choice but does not run: start its node first."""
+        """A replica with a longer log than `choice` that is not running and should be started."""
         best = self.left[0] if self.left else None
         if best is None or self.choice is None or best.reach == self.choice.reach:
             return None
@@ -34,9 +34,11 @@ class Assessment(NamedTuple):
 
     @property
     def certain(self) -> int:
-        """The last entry that is known to be committed and that the choice has for certain. The
-        longest replica has every committed entry; any other one has only those that it knows to
-        be committed itself."""
+        """The last index that is known to be committed and is certainly in the log of `choice`.
+
+        The longest log contains every entry that a survivor knows to be committed. Any other
+        replica is only certain of the entries up to its own commit index.
+        """
         if self.choice is None or self.longer is None:
             return self.commit
         return self.choice.commit
@@ -45,13 +47,13 @@ class Assessment(NamedTuple):
 def assess(
     gid: int, left: Sequence[SurvivingReplica], silent: Sequence[str], *, former: bool = False
 ) -> Assessment:
-    """Judge what is left of a group.
+    """Assess the surviving replicas of a group.
 
     Args:
-        left: Replicas of one uuid, on nodes that answer and in directories that were read; one for
-            each node.
-        silent: Nodes that did not answer.
-        former: Whether the gid has meant a newer group since, of which nothing is left.
+        left: Replicas with the same UUID, from responding nodes and from directories that were
+            read, at most one per node.
+        silent: The nodes that did not respond.
+        former: Whether the group ID was reassigned to a newer group that has no survivors.
     """
     ranked = tuple(sorted(left, key=lambda one: (one.reach, one.lives, one.node), reverse=True))
     living = [one for one in ranked if one.lives]
@@ -89,8 +91,11 @@ def _quorum(voters: Sequence[Voter]) -> int:
 
 
 def total_loss_advice(gid: int) -> str:
-    """What to do if nothing is left of a group. Without the controller nobody can go on, since only
-    it knows the history, and which numbers were given."""
+    """Return the advice for a group that has no surviving replica.
+
+    The cluster cannot continue without the controller, which alone knows the configuration history
+    and which numbers have been issued.
+    """
     if gid:
         return f"run shardkv ctl abandon {gid} --cluster ID"
     return (
@@ -100,7 +105,7 @@ def total_loss_advice(gid: int) -> str:
 
 
 def describe_assessment(found: Assessment) -> list[str]:
-    """The assessment in words, a line each. What may be gone is said as it is."""
+    """Return the assessment as lines of text, stating explicitly what may be lost."""
     gid = found.gid
     if not found.left:
         asked = f"; no response from {', '.join(found.silent)}" if found.silent else ""
@@ -138,7 +143,7 @@ def describe_assessment(found: Assessment) -> list[str]:
     elif found.safe:
         lines.append("no acknowledged write is lost: every quorum includes one of these replicas")
     else:
-        # A later leader may have put other entries in the place of those that are kept.
+        # A later leader may have overwritten the uncertain entries.
         until = f"to {longer.last_index} and beyond" if longer is not None else "and later"
         lines.append(
             f"MAY BE LOST: acknowledged writes in entries {found.certain + 1} {until}; the "
@@ -159,7 +164,7 @@ def describe_assessment(found: Assessment) -> list[str]:
 
 
 def _versions(found: Assessment, choice: SurvivingReplica) -> str:
-    """What becomes of versions that clients remember (`statemachine/shard.py`)."""
+    """Describe the effect on key versions that clients remember (`statemachine/shard.py`)."""
     text = (
         "versions: writes after the recovery get higher versions than any issued before, so a "
         "version that a client has read is never reused for another value"
@@ -182,7 +187,7 @@ def _line(one: SurvivingReplica) -> str:
 
 
 def latest_controller_replicas(found: Iterable[SurvivingReplica]) -> list[SurvivingReplica]:
-    """The replicas of the controller that are of no former group, as far as any of them tells."""
+    """Return the controller replicas that no other replica in `found` supersedes."""
     every = list(found)
     return [
         one for one in every if not any(other.succeeds(one.uuid, one.replica) for other in every)
@@ -192,7 +197,7 @@ def latest_controller_replicas(found: Iterable[SurvivingReplica]) -> list[Surviv
 def decided_survivor(
     left: Sequence[SurvivingReplica], record: GroupRecord
 ) -> SurvivingReplica | None:
-    """The survivor that an earlier `apply` chose and did not let be born; None if there is none."""
+    """Return the survivor that an interrupted `apply` chose but did not re-create, or None."""
     if len(record.members) != 1 or any(one.uuid == record.uuid for one in left):
         return None
     node = record.members[0].node
@@ -200,7 +205,11 @@ def decided_survivor(
 
 
 def choose_survivor(found: Assessment, *, although_former: bool = False) -> SurvivingReplica:
-    """The survivor that a group goes on from. Raises RecoveryRefused: from none, and why."""
+    """Return the survivor to recover from.
+
+    Raises:
+        RecoveryRefused: Recovery is unnecessary, impossible, or would lose data avoidably.
+    """
     if found.alive:
         leader = next((one.node for one in found.left if one.leads), "")
         how = f"{leader} is its leader" if leader else "a quorum is running"
@@ -227,14 +236,14 @@ def choose_survivor(found: Assessment, *, although_former: bool = False) -> Surv
 
 
 def sole_leader(gid: int, found: Iterable[SurvivingReplica]) -> SurvivingReplica | None:
-    """The replica that leads a group; None: none does.
+    """Return the replica that leads a group, or None if there is no leader.
 
-    If the majority of a former group has come back, that group leads until it hears that it is
-    former. Meanwhile neither group is touched, since whatever is deleted, or grows, must be of the
-    right one.
+    If a quorum of a superseded group comes back, it has a leader until it learns that it is
+    superseded. Neither group may be modified in the meantime, because a deletion or membership
+    change could hit the wrong one.
 
     Raises:
-        RecoveryRefused: two groups of this gid have leaders.
+        RecoveryRefused: Two groups with this ID have leaders.
     """
     leaders = [one for one in found if one.leads]
     if len({one.uuid for one in leaders}) > 1:

@@ -1,17 +1,17 @@
-"""The controller goes on from a survivor: what that one lacks is learned from those who know it.
+"""Controller recovery: collect the history that the surviving replica is missing.
 
-Every node has heard of configurations, and every group holds the last one that it applied. What any
-of them knows was committed by the majority that is lost. If the new controller gave the number of
-such a configuration to another one, the groups that have the first would never take the second, and
-the rest would never take the first. So all configurations that anybody knows of are written into
-the history again before anything new is decided (`shardctrler.machine.ControllerMachine`, at
-`_adopt`).
+Every node caches configurations, and every group stores the last one that it applied. Any
+configuration that they know was committed by the lost quorum. If the new controller reused such a
+number for a different configuration, the groups that applied the first would never accept the
+second, and the others would never accept the first. All configurations that any node knows are
+therefore written back to the history before any new one is issued (see `_adopt` in
+`shardctrler.machine.ControllerMachine`).
 
-The table of users is put back in the same way. Nodes keep the newest that they have heard, and take
-none with a lower version. So who was removed stays out, before the recovery and after it.
+The user table is restored in the same way. Nodes keep the newest table that they have received and
+reject lower versions, so a removed user stays removed before and after the recovery.
 
-Nodes that do not answer may know of more. Nothing can be done about that; the operator was told to
-start every machine first.
+Unresponsive nodes may know later configurations. That cannot be detected, which is why the operator
+is told to start every machine first.
 """
 
 import asyncio
@@ -28,32 +28,32 @@ from shardkv.protocol.access import TABLE
 
 
 class HistoryParted(ShardKVError):
-    """The controller cannot go on from what the nodes know of the history."""
+    """The history known to the nodes has a gap or conflicts with the controller's."""
 
 
 class MissingHistory(NamedTuple):
-    """What the controller's survivor has not heard of."""
+    """The history that the controller's survivor is missing."""
 
-    configs: tuple[ShardConfig, ...]  # the next one first
-    directory: Directory | None  # None: nobody knows a newer one
+    configs: tuple[ShardConfig, ...]  # oldest first
+    directory: Directory | None  # None if no node has a newer one
 
     def __bool__(self) -> bool:
         return bool(self.configs) or self.directory is not None
 
 
 class MissedChanges(NamedTuple):
-    """What a survivor has missed that the controller may go on from; for before anybody decides."""
+    """A preview of the configurations that a candidate survivor has missed."""
 
-    stands_at: int  # its newest configuration, if its whole log were committed
-    newest: int  # that any node knows of
+    stands_at: int  # its newest configuration if its whole log were committed
+    newest: int  # the newest configuration known to any node
     nowhere: tuple[int, ...]
-    """Configurations between the two that no node that answers has."""
+    """The configurations between the two that no responding node has."""
 
 
 async def find_missed_changes(
     transport: Transport, nodes: Iterable[Address], stands_at: int
 ) -> MissedChanges:
-    """Ask the nodes. Once it is decided, `find_missing_history` asks them once more."""
+    """Query the nodes for the preview. The recovery repeats this in `find_missing_history`."""
     asked = tuple(dict.fromkeys(nodes))
     pages = await pages_of(transport, asked, ConfigNumber(stands_at))
     newest = max((page.newest for page in pages), default=0)
@@ -66,7 +66,7 @@ async def find_missed_changes(
 
 
 def describe_missed_changes(what: MissedChanges) -> list[str]:
-    """In words, a line each."""
+    """Return the missed configurations as lines of text."""
     stands_at, newest, nowhere = what
     if newest <= stands_at:
         return [
@@ -86,13 +86,13 @@ def describe_missed_changes(what: MissedChanges) -> list[str]:
 
 
 async def newest_users(transport: Transport, nodes: Iterable[Address]) -> Access:
-    """The newest table of users that holds at any node that answers."""
+    """Return the newest user table in effect on any responding node."""
 
     async def ask(node: Address) -> Access:
         try:
             return decode_access(await transport.call(node, TABLE, b"", timeout=CALL_SECONDS))
         except (RpcError, BadConfig):
-            return NO_ACCESS  # it is silent, or of a version that knows no users
+            return NO_ACCESS  # The node is unresponsive, or its version has no users.
 
     found = await asyncio.gather(*(ask(node) for node in dict.fromkeys(nodes)))
     return max(found, key=lambda access: access.version, default=NO_ACCESS)
@@ -101,15 +101,15 @@ async def newest_users(transport: Transport, nodes: Iterable[Address]) -> Access
 async def find_missing_history(
     transport: Transport, nodes: Iterable[Address], survivor: View
 ) -> MissingHistory:
-    """Ask the nodes what the controller lacks.
+    """Fetch the history that the controller is missing from the nodes.
 
     Args:
-        nodes: Where every node takes clients' calls; silent ones are passed over.
-        survivor: The newest view that the controller knows.
+        nodes: The client address of every node. Unresponsive nodes are skipped.
+        survivor: The controller's newest view.
 
     Raises:
-        HistoryParted: no node that answers has a configuration that is missing, or one has another
-            configuration under the controller's newest number.
+        HistoryParted: No responding node has one of the missing configurations, or a node has a
+            different configuration with the controller's newest number.
     """
     asked = tuple(dict.fromkeys(nodes))
     newest = survivor.config

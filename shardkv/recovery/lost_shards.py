@@ -1,20 +1,18 @@
-"""Which shards a group would begin anew, empty, if it were recovered from a survivor now (pure).
+"""Predict which shards would restart empty if a group were recovered from a survivor.
 
-A survivor that was behind has missed moves of shards. After the recovery it comes to each
-configuration that it missed, in turn (`statemachine/ownership.py`). Then it depends on the
-shard what becomes of it:
+This module performs no I/O. A lagging survivor has missed shard migrations. After the recovery, it
+applies each missed configuration in order (`statemachine/ownership.py`). There are three cases:
 
-- *It had left the group*, and a later owner has taken it: nothing is lost. If no later owner has,
-  the copy begins again from what the survivor holds (`transitions.renew`).
-- *It had come to the group*, and its source still has it: it is copied again.
-- *It had come to the group, and its source has dropped it*, because the lost replicas said that it
-  was in. Then nobody has its rows any more, unless a later owner took it over from the group, and
-  it begins anew, empty. What is gone then is not only what the lost replicas alone had
-  acknowledged, but every write to the shard, back to the first. So this is said before anybody
-  decides.
+- *The shard had left the group.* If a later owner has received it, nothing is lost. Otherwise the
+  transfer restarts from the survivor's data (`transitions.renew`).
+- *The shard had arrived, and the source still has it.* The shard is transferred again.
+- *The shard had arrived, and the source deleted it* after the lost replicas confirmed the transfer.
+  Unless a later owner has received it from the group, its data no longer exists and it restarts
+  empty. This loses every write ever made to the shard, not only those that the lost replicas alone
+  acknowledged, so it is reported before the operator decides.
 
-What the survivor knows is judged as if its whole log were committed (`replay.py`), because a
-recovery commits it. What others have is judged by the applied state of their leaders.
+The survivor's state is evaluated as if its whole log were committed (`replay.py`), because a
+recovery commits it. Other groups are evaluated by their leaders' applied state.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -26,38 +24,39 @@ from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.statemachine.phases import Phase
 
 Others = Mapping[GroupId, ShardStates | None]
-"""How shards stand at the other groups' leaders; None: no leader says so. A group that was given up
-for lost is not in it, since it has nothing."""
+"""The shard states at each other group's leader, or None if no leader reported them.
+
+Abandoned groups are omitted, since they hold nothing.
+"""
 
 
 class ForgottenShard(NamedTuple):
-    """A shard that came to the group by entries that the survivor does not have."""
+    """A shard that the group received in log entries that the survivor does not have."""
 
     shard: ShardId
-    number: ConfigNumber  # of the configuration that brought it
+    number: ConfigNumber  # the configuration that assigned it to the group
     source: GroupId  # the group that it came from
 
 
 class ShardOutcomes(NamedTuple):
-    """What the survivor has forgotten."""
+    """The shards that a recovery from one survivor would or might lose."""
 
     node: str
-    stands_at: int  # the configuration that its log ends in
-    newest: int  # the controller's
-    anew: tuple[ForgottenShard, ...]  # begin anew, empty
+    stands_at: int  # the configuration at the end of the survivor's log
+    newest: int  # the controller's newest configuration
+    anew: tuple[ForgottenShard, ...]  # shards that will restart empty
     unsure: tuple[tuple[ForgottenShard, GroupId], ...]
-    """Shards that may begin anew, each with the group that would know and does not answer."""
+    """Shards that may restart empty, each with the unresponsive group that would know."""
 
 
 def shard_outcomes(
     gid: GroupId, survivor: ShardStates, history: Sequence[ShardConfig], others: Others
 ) -> ShardOutcomes:
-    """What becomes of each shard that the survivor does not know to have come.
+    """Return the outcome for each shard whose arrival the survivor has missed.
 
     Args:
-        gid: The group to be recovered.
-        history: The configurations after the survivor's, ascending and without a gap, to the
-            newest.
+        gid: The group to recover.
+        history: All configurations after the survivor's, in ascending order.
         others: Every other group that may hold a shard.
     """
     records = _by_shard(survivor)
@@ -81,11 +80,11 @@ def _by_shard(stands: ShardStates) -> dict[int, ShardState]:
 
 
 _Fate = tuple[ForgottenShard, GroupId | None]
-"""A shard that begins anew, and None; or one that may, and the group that would know."""
+"""A shard with None if it will restart empty, or with the group that would know if it may."""
 
 
 class _Walk:
-    """Follows one shard from the survivor's configuration to the newest."""
+    """A trace of one shard from the survivor's configuration to the newest."""
 
     def __init__(
         self,
@@ -97,7 +96,7 @@ class _Walk:
         self._fate: _Fate | None = None
 
     def along(self, record: ShardState | None, history: Iterable[ShardConfig]) -> _Fate | None:
-        left = 0  # the configuration by which the group gave the shard away last
+        left = 0  # the last configuration in which the shard left the group
         if record is not None and record.phase == Phase.ARRIVING:
             self._comes(ConfigNumber(record.number), GroupId(record.peer), left)
         elif record is not None and record.phase in (Phase.MOVING, Phase.LEAVING):
@@ -105,7 +104,7 @@ class _Walk:
         for config in history:
             owner, source = config.shards[self._shard], config.previous[self._shard]
             if source == NO_GROUP:
-                self._fate = None  # nobody had it, or it was given up for lost before
+                self._fate = None  # The shard had no owner, or was already abandoned.
             elif owner == self._gid and source != self._gid:
                 self._comes(config.number, source, left)
             elif source == self._gid and owner not in (self._gid, NO_GROUP):
@@ -114,7 +113,7 @@ class _Walk:
         return self._fate
 
     def _comes(self, number: ConfigNumber, source: GroupId, left: int) -> None:
-        """The shard comes to the group, from a source that may still have it or not."""
+        """Handle the shard's arrival from a source that may or may not still have it."""
         forgotten = ForgottenShard(self._shard, number, source)
         if source not in self._others:
             self._fate = (forgotten, None)
@@ -126,12 +125,12 @@ class _Walk:
         there = self._record(stands)
         if there.number > number or (there.number == number and there.phase == Phase.ABSENT):
             self._fate = (forgotten, None)
-        elif there.taken >= left:  # else it is still to take over what begins anew here
+        # Otherwise the source has yet to receive the shard that restarts empty here.
+        elif there.taken >= left:
             self._fate = None
 
     def _goes(self, number: int) -> None:
-        """The shard goes on to another group. If that one or a later owner took it
-        over, nothing is lost."""
+        """Handle the shard's departure. Nothing is lost if any later owner received it."""
         if self._fate is None:
             return
         told = [stands for stands in self._others.values() if stands is not None]
@@ -147,7 +146,7 @@ class _Walk:
 
 
 def describe_shard_outcomes(found: ShardOutcomes) -> list[str]:
-    """In words: a line for each configuration and source from which forgotten shards had come."""
+    """Return one line for each configuration and source from which forgotten shards came."""
     lines = []
     if found.stands_at < found.newest:
         lines.append(
@@ -173,7 +172,7 @@ def describe_shard_outcomes(found: ShardOutcomes) -> list[str]:
 
 
 def _gathered(forgotten: Iterable[ForgottenShard]) -> dict[tuple[int, int], str]:
-    """The shards in words, by the configuration and the source that they came by."""
+    """Return formatted shard lists, keyed by configuration number and source group."""
     found: dict[tuple[int, int], list[int]] = {}
     for shard, number, source in forgotten:
         found.setdefault((number, source), []).append(shard)

@@ -1,7 +1,7 @@
-"""An operator's way out when a majority is lost: asks every node, decides, tells the controller.
+"""Unsafe recovery: re-create a group from a surviving replica after it has lost its quorum.
 
-Each step may be cut off and begun again. What was decided stands in the controller's log: a second
-`apply` finds the new uuid there, and the node where the group is to be born, and goes on from that.
+Every step can be interrupted and run again. The decision is recorded in the controller's log, so a
+second `apply` finds the new UUID and the chosen node there and resumes.
 """
 
 import asyncio
@@ -53,12 +53,12 @@ UUID_BYTES: Final = 16
 
 
 class Recoverer(Survivors):
-    """Makes a new group of what is left of one that lost its majority.
+    """The procedure that creates a new group from the survivors of one that lost its quorum.
 
     Args:
-        nodes: Node name -> where it takes clients' calls; every node, also those that are down.
-        rng: Draws uuids: a source that nobody can guess or repeat.
-        progress: Told each thing that was done.
+        nodes: The client address of every node, by name, including nodes that are down.
+        rng: The source of UUIDs. It must be unpredictable and must not repeat.
+        progress: Called after each completed step.
     """
 
     def __init__(
@@ -81,20 +81,22 @@ class Recoverer(Survivors):
         although_former: bool = False,
         deadline: float,
     ) -> tuple[str, ConfigNumber]:
-        """Make a new group of what is left of one that lost its majority.
+        """Re-create a group from its best surviving replica.
 
         Args:
-            although_former: Whether to go on from a group that was recovered before, if nothing is
-                left of the newer one. What was written to the newer one is lost then.
+            although_former: Whether to use replicas that predate an earlier recovery if the newer
+                group has no survivors. All writes to the newer group are then lost.
 
         Returns:
-            The node where the new group was born, and the configuration that names it (0 for the
-            controller's group).
+            The node on which the group was re-created, and the number of the configuration that
+            records it (0 for the controller group).
 
         Raises:
-            RecoveryRefused: a majority lives, nothing is left, or more is left elsewhere.
-            ChangeRefused, ShardCtrlerError: by the controller.
-            Unavailable: it is decided, but not finished in time; another `apply` goes on.
+            RecoveryRefused: A quorum is alive, no replica survives, or a node that is not running
+                has a longer log.
+            ChangeRefused, ShardCtrlerError: A controller request failed.
+            Unavailable: The decision is committed but the recovery timed out. Call `apply` again to
+                resume.
         """
         if gid == CONTROLLER:
             node = await self._apply_controller(client, directories, although_former, deadline)
@@ -127,13 +129,13 @@ class Recoverer(Survivors):
         although_former: bool,
         deadline: float,
     ) -> str:
-        """The same for the controller's group. Nobody is above it, so the operator's word stands
-        alone.
+        """Recover the controller group, on the operator's authority alone.
 
-        Once the group is born it answers clients, and gives the next number to whatever they ask
-        for. So all that it has missed must be at hand before, and it is taught that at once. If
-        this is cut off between the two, there is a group that leads and does not know what it
-        lacks: the next `apply` finds that out (`_take_over`).
+        No other group can confirm this decision. Once re-created, the controller serves clients and
+        issues the next configuration number, so all the history it missed must be available
+        beforehand and is restored immediately. If the command is interrupted in between, the
+        controller has a leader that is unaware of the missing history. The next `apply` detects
+        this (`_take_over`).
         """
         found = await self.plan(CONTROLLER, None, directories)
         leader = next((one.node for one in found.left if one.leads), "")
@@ -148,11 +150,13 @@ class Recoverer(Survivors):
         return choice.node
 
     async def caught_up(self, client: ControllerClient) -> bool:
-        """Finish an `apply` of the controller's group that was cut off after the birth; returns
-        whether there was anything left to do.
+        """Resume a controller recovery that was interrupted after the group was re-created.
+
+        Returns:
+            Whether there was anything left to do.
 
         Raises:
-            RecoveryRefused: the former group leads, too, and may be the one that the client asks.
+            RecoveryRefused: The superseded group also has a leader, which the client might reach.
         """
         found, _ = await self.left(CONTROLLER)
         leader = sole_leader(CONTROLLER, found)
@@ -160,21 +164,27 @@ class Recoverer(Survivors):
             return False
         try:
             return await self._take_over(client, leader)
-        except ShardCtrlerError:  # a leader that has lost its majority cannot answer
+        except ShardCtrlerError:  # A leader that has lost its quorum cannot respond.
             return False
 
     async def _take_over(self, client: ControllerClient, leader: SurvivingReplica | None) -> bool:
-        """Teach the controller what nodes know and its survivor did not; returns whether there was
-        anything to teach. A group that was just born is told something in any case, once: there are
-        numbers that it must not give again.
+        """Restore the history that the nodes know and the survivor lacked.
+
+        A newly re-created controller is always updated once, even if nothing is missing, because it
+        must skip numbers that may already have been issued.
 
         Args:
-            leader: Of a group that may have been told before; None: the group was born just now.
+            leader: The leader of a group that may already have been updated, or None if the group
+                was just re-created.
+
+        Returns:
+            Whether the controller was updated.
         """
         view = await client.newest()
         lacks = await find_missing_history(self._transport, self._addresses, view)
         born = leader or sole_leader(CONTROLLER, (await self.left(CONTROLLER))[0])
-        # A group that has given a thousand ids by itself may be told once too often: it skips more.
+        # A group that has assigned 1,000 replica IDs on its own may be updated once too often,
+        # which only skips more numbers.
         births = born.replica // IDS_SKIPPED if born is not None else 0
         kept, heard = await client.access(), await newest_users(self._transport, self._addresses)
         knows_all = not lacks and kept.version >= heard.version
@@ -187,8 +197,9 @@ class Recoverer(Survivors):
             newest = await client.change(Adopt(View(config, directory)))
             if lacks.configs:
                 self._progress(f"restored configuration {newest} from other nodes")
-        # After `Adopt`, so that its version is above all that were lost. It is put even if no node
-        # that answers has a newer one: a silent node may, and would go by that for ever.
+        # Write the table after `Adopt`, so that its version exceeds all lost versions. Write it
+        # even if no responding node has a newer one: an unresponsive node may, and would otherwise
+        # keep using it forever.
         users = heard if heard.version > kept.version else kept
         if users.version:
             await client.set_access(users.table, expected=kept.version)
@@ -196,7 +207,7 @@ class Recoverer(Survivors):
         view = await client.newest()
         await client.change(
             Adopt(View(view.config, with_recovery_marker(view.directory, births)))
-        )  # it is done
+        )  # The marker records that the recovery is complete.
         return True
 
     async def _bootstrap_survivor(self, choice: SurvivingReplica, uuid: GroupUuid) -> None:
@@ -215,8 +226,7 @@ class Recoverer(Survivors):
     async def _come_to(
         self, gid: int, node: str, uuid: bytes, number: int, deadline: float
     ) -> None:
-        """Wait until the group leads and serves, which it does once it has come to the
-        configuration that names it."""
+        """Wait until the group has a leader and has reached the configuration that records it."""
         operator = Operator(self._transport, {node: self._nodes[node]})
         loop = asyncio.get_running_loop()
         while True:
@@ -234,11 +244,11 @@ class Recoverer(Survivors):
             await asyncio.sleep(PAUSE_SECONDS)
 
     async def grow(self, gid: int, nodes: Sequence[str], *, deadline: float) -> None:
-        """Give the group its voters on these nodes. What they hold of the former group is deleted.
+        """Add voters on these nodes, deleting their replicas of the superseded group.
 
         Raises:
-            RecoveryRefused: the former group still has a leader, too.
-            Unavailable: the group has no leader, or does not grow in time.
+            RecoveryRefused: The superseded group also still has a leader.
+            Unavailable: The group has no leader, or the deadline passed.
         """
         found, _ = await self.left(gid)
         leader = sole_leader(gid, found)
@@ -252,15 +262,15 @@ class Recoverer(Survivors):
         await operator.grow([wish], deadline=deadline, progress=self._progress)
 
     async def retire(self, gid: int, node: str, *, dry_run: bool = False) -> bool:
-        """Delete what a node holds of a former group; returns whether there is anything.
+        """Delete a node's replica of a superseded group, and return whether there was one.
 
         Args:
-            dry_run: Look, and delete nothing.
+            dry_run: Only check, without deleting anything.
 
         Raises:
-            RecoveryRefused: the node is not known.
-            Refused: the group lives, and this is its replica.
-            RpcError: the node does not answer.
+            RecoveryRefused: The node is unknown.
+            Refused: The replica belongs to the current group.
+            RpcError: The node did not respond.
         """
         if node not in self._nodes:
             known = ", ".join(sorted(self._nodes))
@@ -287,7 +297,7 @@ class Recoverer(Survivors):
 
 
 def check_history(choice: SurvivingReplica, missed: MissedChanges | None) -> None:
-    """Raises RecoveryRefused: the controller cannot be taught all that it would have missed."""
+    """Raise `RecoveryRefused` if the survivor's missing configurations cannot all be restored."""
     if missed is None:
         raise RecoveryRefused(
             f"{choice.node} did not report which configurations it has; nothing was changed"

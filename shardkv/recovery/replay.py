@@ -1,9 +1,9 @@
-"""What a replica's state would come to if all of its log were committed; nothing is changed.
+"""Preview the state that a replica would reach if its whole log were committed.
 
-A group that is recovered keeps its survivor's whole log (`protocol/recovery.py`). But a replica
-without a leader cannot apply entries that it does not know to be committed. So before an operator
-decides, those entries are applied to a state machine made for this purpose, whose writes stay in
-memory above the replica's rows.
+A recovered group keeps its survivor's whole log (`protocol/recovery.py`), but a replica without a
+leader cannot apply entries that it does not know to be committed. To show the operator the result
+in advance, this module applies those entries to a scratch state machine. Its writes stay in an
+in-memory overlay, so the replica is not modified.
 """
 
 import asyncio
@@ -40,20 +40,20 @@ M = TypeVar("M", bound=Machine)
 
 
 class ReplicaAdvanced(Exception):
-    """The replica has applied or received something meanwhile: ask again."""
+    """The replica applied or received entries during the replay. The caller should retry."""
 
 
 async def replay_log(
     replica: Replica, machine: M, wanted: Callable[[bytes], bool] = lambda _: True
 ) -> M:
-    """`machine`, a new one, brought to where the replica's log ends.
+    """Advance a new `machine` to the end of the replica's log and return it.
 
     Args:
-        wanted: Which commands matter; the others are passed over.
+        wanted: Selects the commands to apply. The others are skipped.
 
     Raises:
-        ReplicaAdvanced: the replica has a leader and goes on, or is taking in a snapshot.
-        StopReplica: a command of a newer format.
+        ReplicaAdvanced: The replica is making progress under a leader, or is installing a snapshot.
+        StopReplica: The log contains a command in a newer format.
     """
     log, applied, end = replica.core.log, replica.applied, replica.core.log.last
     if replica.installing:
@@ -67,15 +67,17 @@ async def replay_log(
             if entry.kind is EntryKind.COMMAND:
                 for command in filter(wanted, decode_entry(entry)):
                     machine.apply(index, command, rows)
-        await asyncio.sleep(0)  # others are served between two pages
+        await asyncio.sleep(0)  # Yield to the event loop between pages.
         if replica.installing or (replica.applied, log.last) != (applied, end):
             raise ReplicaAdvanced
     return machine
 
 
 def concerns_shards(command: bytes) -> bool:
-    """Whether a store's command is a configuration or a step of a hand-over. Clients' writes move
-    no shard, and can be passed over."""
+    """Return whether a command is a configuration change or a shard migration step.
+
+    Client writes move no shards and can be skipped.
+    """
     try:
         decoded = decode(command)
     except InvalidArgument:

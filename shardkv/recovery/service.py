@@ -1,11 +1,12 @@
-"""A node's part when a majority is lost: says what it holds, and is born again when it is told to.
+"""The node side of disaster recovery: report surviving replicas and re-create groups from them.
 
-Nothing here happens but by an operator's explicit command, and each step is checked against the
-controller: a replica becomes the first of the group `new_uuid` only where the controller's log says
-that the gid means `new_uuid`, to be born on this very node. So of two commands that were meant for
-two survivors one finds the controller of another mind, and does nothing. Only the controller's own
-group has nobody above it: there a birth rests on the operator's word alone; and what a birth has
-made a former group is told by the ids of the replicas that other nodes have
+Replicas are re-created or deleted only on an operator's explicit command, and each step is
+confirmed with the controller. A replica becomes the first member of the group `new_uuid` only if
+the controller's log maps the group ID to `new_uuid` on this node. If two commands target different
+survivors, one of them therefore fails that check and has no effect.
+
+The controller group itself has no higher authority, so it is re-created on the operator's word
+alone. Its superseded replicas are recognized by the replica IDs on other nodes
 (`SurvivingReplica.succeeds`).
 """
 
@@ -48,39 +49,38 @@ log = logging.getLogger("shardkv.recovery_service")
 ASK_SECONDS: Final = 5.0
 LEFT_SECONDS: Final = 1.0
 ALONE_SECONDS, LEADS_SECONDS = 2.0, 10.0
-"""How often a replica of the controller asks whether its group has a successor: while it hears no
-leader, and while it leads."""
+"""How often a controller replica checks for a successor group: without a leader, and as leader."""
 INSTALLING_SECONDS: Final = 0.05
 PAUSE_SECONDS: Final = 1.0
 
 
 class Groups(Protocol):
-    """What the node runs on its replicas."""
+    """The node's operations on its replicas."""
 
     async def rebirth(self, gid: GroupId, uuid: GroupUuid) -> None:
-        """Let a replica be the first of another group, durably, and start it as such."""
+        """Durably convert a replica into the first member of a new group, and start it."""
         ...
 
     async def retire(self, gid: GroupId) -> None:
-        """Stop a replica and delete it, durably."""
+        """Stop a replica and durably delete it."""
         ...
 
     async def redirect_controller_calls(self) -> None:
-        """The replica of the controller has fallen silent: name other nodes to clients."""
+        """Redirect clients to other nodes after the local controller replica was superseded."""
         ...
 
     async def stands(self, gid: GroupId, *, whole: bool) -> ShardStates | None:
-        """How shards stand at a replica here, by what it has applied; or by its whole log."""
+        """Return a local replica's shard states, as applied or, if `whole`, after its whole log."""
         ...
 
 
 class RecoveryService:
-    """Serves the `recover.*` calls of one node; silences replicas whose gid means another group.
+    """The handler of a node's `recover.*` RPCs. It also stops superseded replicas.
 
     Args:
-        boot: Of this process; commands name it.
-        client: Asks the controller.
-        feed: Tells of news.
+        boot: The boot ID of this process, which commands must match.
+        client: The controller client.
+        feed: The source of configuration updates.
     """
 
     def __init__(
@@ -102,7 +102,7 @@ class RecoveryService:
         self._asking: asyncio.Task[None] | None = None
 
     def serve(self, transport: Transport) -> None:
-        """Answer on a transport, and look after the replicas here from now on."""
+        """Register the RPC handlers and start checking for superseded replicas."""
         self._transport = transport
         transport.serve(LEFT, rpc_handler(AskLeft, self._left))
         transport.serve(STANDS, rpc_handler(AskStands, self._stands))
@@ -116,7 +116,7 @@ class RecoveryService:
     async def close(self) -> None:
         await cancel_and_wait(self._looking, self._asking)
 
-    # What is here
+    # Queries
 
     async def _left(self, question: AskLeft) -> SurvivingReplica:
         replica = self._host.replicas.get(GroupId(question.gid))
@@ -165,7 +165,7 @@ class RecoveryService:
         async with self._changing:
             replica = self._meant(gid, command.boot, command.uuid, command.replica, uuid)
             if replica.record.uuid == uuid:
-                return Reborn(replica.id)  # said again
+                return Reborn(replica.id)  # a retry of a completed command
             if gid != CONTROLLER:
                 await self._allowed(gid, uuid)
             self._check_unchanged(replica, command)
@@ -208,15 +208,17 @@ class RecoveryService:
             ) from None
 
     def _check_still_here(self, replica: Replica) -> None:
-        """While the controller was asked the replica may have gone, and another have come in its
-        place: by healing, by another operator, because its group removed it."""
+        """Check that the replica was not removed or replaced while the controller was queried.
+
+        Self-healing, another operator or the group itself may have done so.
+        """
         if self._host.replicas.get(replica.gid) is not replica:
             raise Refused(
                 "ABORTED", f"this node holds a different replica of group {replica.gid}; retry"
             )
 
     def _check_unchanged(self, replica: Replica, command: Rebirth) -> None:
-        """Nothing is awaited between this and the replica's stop."""
+        """Check that the replica matches the command. Do not await between this and stopping it."""
         self._check_still_here(replica)
         core = replica.core
         if replica.stopped_because is not None and replica.stopped_because != SUPERSEDED:
@@ -255,7 +257,9 @@ class RecoveryService:
         return Retired()
 
     async def _succeeded_at(self, to: Address, replica: Replica) -> bool:
-        """Whether a node says that it has a replica of a group that was born from this one's."""
+        """Return whether a node reports a replica of a group that supersedes this replica's
+        group.
+        """
         assert self._transport is not None, "serve() must be called first"
         question = AskLeft(replica.gid)
         left = await ask(
@@ -263,15 +267,15 @@ class RecoveryService:
         )
         return left is not None and left.succeeds(replica.record.uuid, replica.id)
 
-    # Silence
+    # Superseded replicas
 
     def superseded(self, gid: GroupId) -> bool:
-        """Whether this node's replica of a group was silenced here."""
+        """Return whether this node stopped its replica of a group as superseded."""
         replica = self._host.replicas.get(gid)
         return replica is not None and replica.stopped_because == SUPERSEDED
 
     def _look(self) -> None:
-        """At news: does a gid mean another group than the replica here is of?"""
+        """On a configuration update, check whether a local replica's group has been superseded."""
         under_way = self._looking is not None and not self._looking.done()
         if not under_way and any(self._differs(gid) for gid in self._host.replicas):
             self._looking = start_background_task(
@@ -288,33 +292,37 @@ class RecoveryService:
         )
 
     async def _silence(self) -> None:
-        """Stop those replicas. The news may be older than a replica that was just created, so the
-        controller is asked, linearizably, after it was seen here: a new uuid is in its log before
-        the first replica of it exists."""
+        """Stop the replicas of superseded groups.
+
+        The cached view may be older than a replica that was just created. The replicas are
+        therefore listed first and then checked with a linearizable controller read. That is
+        sufficient because a new UUID is in the controller's log before its first replica exists.
+        """
         here = {gid: replica for gid, replica in self._host.replicas.items() if gid != CONTROLLER}
         while True:
             try:
                 view = await self._client.newest(timeout=ASK_SECONDS)
                 break
-            except ShardCtrlerError as error:  # there may be no more news to bring it up again
+            # Retry, since no further update may trigger this check.
+            except ShardCtrlerError as error:
                 log.info("cannot check whether a group was recovered: %s", error)
                 await asyncio.sleep(PAUSE_SECONDS)
         for gid, replica in sorted(here.items(), key=lambda item: item[1].installing):
             record = view.directory.groups.get(gid)
             if record is not None and record.uuid != replica.record.uuid:
-                # One that stops in the middle of an installation never ends it, and is not born
-                # again before it has.
+                # A replica stopped during a snapshot installation would never finish it, and cannot
+                # be re-created until it has.
                 while replica.installing and replica.stopped_because is None:  # noqa: ASYNC110
                     await asyncio.sleep(INSTALLING_SECONDS)
                 _silence(replica)
 
-    # The controller's own group has no directory above it that says which uuid is meant. A majority
-    # of its former self that comes back would serve beside it, and give numbers of configurations a
-    # second time. So whoever leads a group 0, or hears nobody who does, asks the nodes that he
-    # knows of; a node that has a replica of a later group is enough, whether that group has a
-    # leader just now or not: an operator has decided. He asks as soon as the process runs, which is
-    # before an election can be over where the answers come at once. What cannot be helped: a
-    # majority that was cut off and not lost serves until it hears.
+    # No directory records the current UUID of the controller group itself. If a quorum of a
+    # superseded controller came back, it would serve alongside the new one and issue configuration
+    # numbers twice. A controller replica that is the leader or knows no leader therefore polls the
+    # known nodes. One replica of a later group is sufficient evidence, even if that group currently
+    # has no leader, because it shows that an operator has decided. Polling starts with the process,
+    # so prompt responses arrive before an election can finish. Known limitation: a quorum that was
+    # partitioned rather than lost keeps serving until it reaches such a node.
 
     async def _ask_for_successors(self) -> None:
         while True:
@@ -331,7 +339,7 @@ class RecoveryService:
             await asyncio.sleep(LEADS_SECONDS if leads else ALONE_SECONDS)
 
     async def _apply_successors(self, to: Address, replica: Replica) -> None:
-        """Each answer by itself: one that is there does not wait for a node that is down."""
+        """Handle one node's response independently, without waiting for nodes that are down."""
         if await self._succeeded_at(to, replica) and replica.stopped_because is None:
             _silence(replica)
             await self._groups.redirect_controller_calls()

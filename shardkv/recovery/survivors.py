@@ -1,4 +1,4 @@
-"""Asks the nodes of a cluster what is left of a group. Changes nothing."""
+"""Read-only queries for the surviving replicas of a group."""
 
 import asyncio
 from collections.abc import Iterable, Mapping
@@ -43,10 +43,10 @@ Answer = TypeVar("Answer", bound=tuple[object, ...])
 
 
 class Survivors:
-    """What running nodes hold, and what follows if a group goes on from that.
+    """Queries for surviving replicas and for the consequences of recovering from them.
 
     Args:
-        nodes: Node name -> where it takes clients' calls; every node, also those that are down.
+        nodes: The client address of every node, by name, including nodes that are down.
     """
 
     def __init__(self, transport: Transport, nodes: Mapping[str, str]) -> None:
@@ -54,7 +54,7 @@ class Survivors:
         self._nodes = dict(nodes)
 
     async def left(self, gid: int) -> tuple[list[SurvivingReplica], list[str]]:
-        """What running nodes hold of a group, and the nodes that did not answer."""
+        """Return the group's replicas on running nodes, and the nodes that did not respond."""
         names = sorted(self._nodes)
         answers = await asyncio.gather(*(self._left(name, gid) for name in names))
         found = [answer for answer in answers if isinstance(answer, SurvivingReplica)]
@@ -62,7 +62,7 @@ class Survivors:
         return found, silent
 
     async def _left(self, node: str, gid: int) -> SurvivingReplica | bool | None:
-        """What a node holds of a group; False: no replica; None: the node does not answer."""
+        """Return a node's replica, False if it has none, or None if it did not respond."""
         try:
             found = await self._ask(node, LEFT, AskLeft(gid), SurvivingReplica, ASK_SECONDS)
         except RpcError as error:
@@ -75,25 +75,25 @@ class Survivors:
     async def plan(
         self, gid: int, record: GroupRecord | None, directories: Iterable[SurvivingReplica] = ()
     ) -> Assessment:
-        """What is left of a group: of the one that its gid means now, or, if nothing is, of an
-        earlier one.
+        """Assess the survivors of a group's current incarnation or, failing that, an earlier one.
 
-        If only an earlier one is left, there are two possible reasons. An earlier `apply` may have
-        decided on the new uuid, and its survivor has yet to be born again: then nothing is lost by
-        going on from that survivor. Or the new group has lived and acknowledged writes, and does
-        not answer now: then what is left is `former`.
+        There are two reasons why only an earlier incarnation may survive. An interrupted `apply`
+        may have recorded the new UUID without re-creating the group, in which case resuming from
+        its survivor loses nothing. Or the new group may have run and acknowledged writes but be
+        unreachable now, in which case the assessment is marked `former`.
 
         Args:
-            record: What the controller knows of the group; None for the controller's own group, or
-                if the controller is silent.
-            directories: What nodes that do not run hold, as it was read from their directories.
+            record: The controller's record of the group. None for the controller group, or if the
+                controller is unavailable.
+            directories: Replicas read from the directories of nodes that are not running.
         """
         found, silent = await self.left(gid)
         running = {one.node for one in found}
         found += [one for one in directories if one.gid == gid and one.node not in running]
         if record is None:
             latest = latest_controller_replicas(found)
-            # One that fell silent speaks for all of its uuid: others have yet to ask, or are down.
+            # One superseded replica proves it for its whole UUID. The others have not checked yet
+            # or are down.
             superseded = {one.uuid for one in latest if one.stopped == SUPERSEDED}
             former = all(one.uuid in superseded for one in latest)
             return assess(gid, latest, silent, former=former)
@@ -104,14 +104,14 @@ class Survivors:
     async def forgotten(
         self, client: ControllerClient, view: View, found: Assessment
     ) -> ShardOutcomes | None:
-        """Which shards a group would begin anew if it went on from the survivor that a plan chose.
+        """Return the shards that would restart empty after a recovery from the chosen survivor.
 
         Returns:
-            None if there is nothing to say: for the controller's group, for a group that lives, if
-            nothing is left, and if the survivor does not answer.
+            None for the controller group, for a group that is alive, if there is no survivor, or if
+            the survivor does not respond.
 
         Raises:
-            ShardCtrlerError: the controller does not say what the survivor has missed.
+            ShardCtrlerError: The controller did not return the missed configurations.
         """
         choice = found.choice
         if choice is None or found.alive or found.gid == CONTROLLER:
@@ -133,8 +133,12 @@ class Survivors:
         return shard_outcomes(GroupId(found.gid), survivor, history, others)
 
     async def missed(self, found: Assessment) -> MissedChanges | None:
-        """What the survivor of the controller's group has missed. None for any other group, if
-        there is nothing to recover, and if the survivor does not say."""
+        """Return the configurations that the controller's survivor has missed.
+
+        Returns:
+            None for any other group, if there is nothing to recover, or if the survivor does not
+            respond.
+        """
         choice = found.choice
         if found.gid != CONTROLLER or choice is None or found.alive:
             return None
@@ -148,7 +152,7 @@ class Survivors:
         return [Address(node) for node in self._nodes.values()]
 
     async def _stands(self, node: str, gid: int, *, whole: bool = False) -> ShardStates | None:
-        """How the group's shards stand at a node; None: the node does not say."""
+        """Return the group's shard states on a node, or None if the node does not report them."""
         try:
             return await self._ask(
                 node, STANDS, AskStands(gid, int(whole)), ShardStates, STEP_SECONDS

@@ -1,1 +1,1 @@
-"""Compares the replicas of a group, and finds one that differs."""
+"""Consistency checks that compare the replicas of a group and detect divergence."""

@@ -1,14 +1,14 @@
-"""Compares the replicas of a group: whether all have made the same of their log, and who has not.
+"""Compare the replicas of a group to check that they derived the same state from the log.
 
-Every member is told to hold its state at the next mark in the group's log, the leader puts the mark
-there, and each answers with a digest a shard (`service.py` says why these must be equal).
+Every member is told to pin its state at the next marker entry. The leader appends the marker, and
+each member returns one digest per shard (`service.py` explains why they must be equal).
 `compare_digests` compares them.
 
-Which replica is wrong? Nothing in a state says so. Each follows from the same entries by the same
-rules, so one that differs has met a fault of its own: a setting, a bad disk, a defect of a version.
-Where a majority of the voters agrees, it is who differs from them: they decide what is committed,
-and by them the group goes on. Of two that differ nobody knows, nor where no majority agrees; then
-it is only told.
+A state alone does not show which replica is wrong. All replicas apply the same entries by the same
+rules, so a divergent one has had a local fault, such as a wrong setting, a bad disk or a bug in its
+version. If a majority of the voters agrees, the others count as divergent, because that majority
+decides what is committed and keeps the group running. If there are only two voters or no majority
+agrees, the difference is only reported.
 """
 
 import asyncio
@@ -39,30 +39,33 @@ from shardkv.protocol.verify import (
 
 CALL_SECONDS: Final = 2.0
 WAIT_SECONDS: Final = 10.0
-"""A replica that has not come to the mark by then lags, or the mark was lost with a leadership."""
+"""How long a replica may take to reach the marker.
+
+After that, the replica is lagging or the marker was lost in a leader change.
+"""
 SILENT_MAX: Final = 4
-"""A node that has given so many answers in a row too late is not asked again."""
+"""The number of consecutive timeouts after which a node is skipped."""
 POLL_SECONDS: Final = 0.02
 POLL_SECONDS_MAX: Final = 0.5
 RATE_BYTES: Final = 64 * 1024 * 1024
-"""How many bytes a second each replica reads when an operator asks."""
+"""The bytes per second that each replica reads in an operator-initiated comparison."""
 OLDER: Final = "the node's version does not support verification"
 
 Answer = TypeVar("Answer", bound=tuple[object, ...])
 
 
 class Group(NamedTuple):
-    """A group, as its leader knows it."""
+    """A group's membership as reported by its leader."""
 
     gid: int
     uuid: bytes
     leader: str
-    voters: tuple[str, ...]  # nodes
+    voters: tuple[str, ...]  # node names
     learners: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, leader: str, status: ReplicaStatus) -> "Group":
-        """From what the node that leads it says."""
+        """Create a `Group` from the leader's status."""
         voters = (*status.voters, *status.outgoing)
         return cls(
             status.gid,
@@ -74,30 +77,30 @@ class Group(NamedTuple):
 
 
 class DivergentReplica(NamedTuple):
-    """A replica whose state is not that of the majority."""
+    """A replica whose state differs from the majority's."""
 
     node: str
-    shards: tuple[int, ...]  # in which it differs
+    shards: tuple[int, ...]  # the shards that differ
 
 
 class Verdict(NamedTuple):
-    """What follows from the digests."""
+    """The result of comparing the digests."""
 
     odd: tuple[DivergentReplica, ...]
-    undecided: tuple[int, ...]  # shards that differ, and no majority of the voters agrees
-    right: Mapping[int, bytes]  # what the majority has of the shards that somebody has otherwise
+    undecided: tuple[int, ...]  # shards that differ without a majority of voters agreeing
+    right: Mapping[int, bytes]  # the majority's digest of each shard in which a replica differs
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Comparison:
-    """How the replicas of a group compare."""
+    """The result of comparing a group's replicas."""
 
     group: Group
-    index: int = 0  # the entry that their states follow; 0: nothing was compared
+    index: int = 0  # the log index of the compared states; 0 if nothing was compared
     held: Mapping[str, Mapping[int, bytes]] = field(default_factory=dict)  # node -> shard -> digest
     skipped: Mapping[str, str] = field(default_factory=dict)  # node -> why it was not compared
     tickets: Mapping[str, int] = field(default_factory=dict)
-    trouble: str = ""  # why nothing was compared; "" if something was
+    trouble: str = ""  # why nothing was compared; "" if the comparison ran
 
     @property
     def verdict(self) -> Verdict:
@@ -105,16 +108,16 @@ class Comparison:
 
     @property
     def shards(self) -> int:
-        """How many shards were compared."""
+        """The number of shards compared."""
         return len({shard for digests in self.held.values() for shard in digests})
 
 
 def compare_digests(voters: Collection[str], held: Mapping[str, Mapping[int, bytes]]) -> Verdict:
-    """Say who differs. Pure.
+    """Determine which replicas differ from the majority.
 
     Args:
-        voters: All nodes that vote in the group, whether they answered or not.
-        held: Of each node that answered, the digest of each shard that it has something of.
+        voters: All of the group's voting nodes, including those that did not respond.
+        held: For each responding node, the digest of each shard that it has.
     """
     differs: dict[str, list[int]] = {}
     undecided: list[int] = []
@@ -139,14 +142,14 @@ def compare_digests(voters: Collection[str], held: Mapping[str, Mapping[int, byt
 
 
 class _RetryComparison(Exception):
-    """The replicas did not meet at one mark."""
+    """The replicas did not pin their state at the same marker."""
 
 
 class Verifier:
-    """Compares groups.
+    """A client that compares the replicas of groups.
 
     Args:
-        places: Node name -> where it takes clients' calls.
+        places: The client address of each node, by name.
     """
 
     def __init__(self, transport: Transport, places: Mapping[str, str]) -> None:
@@ -161,11 +164,11 @@ class Verifier:
         shards: Sequence[int] = (),
         bytes_per_second: int = RATE_BYTES,
     ) -> Comparison:
-        """Compare the replicas of a group at one place in its log.
+        """Compare the replicas of a group at one log index.
 
         Args:
-            deadline: In loop seconds.
-            shards: Only these; none: all.
+            deadline: The deadline on the event loop's clock.
+            shards: The shards to compare, or all if empty.
         """
         begin = Begin(group.gid, group.uuid, tuple(shards), bytes_per_second)
         nodes = (*group.voters, *(node for node in group.learners if node not in group.voters))
@@ -186,10 +189,10 @@ class Verifier:
         )
 
     async def condemn(self, found: Comparison, odd: DivergentReplica) -> None:
-        """Have a replica that differs from the majority stop, and go: healing makes a new one.
+        """Tell a divergent replica to stop and delete itself, so that self-healing replaces it.
 
         Raises:
-            RpcError: it did not answer, or does not find that it differs.
+            RpcError: The node did not respond or could not confirm that its replica differs.
         """
         shard, right = odd.shards[0], found.verdict.right
         others = tuple(
@@ -200,7 +203,7 @@ class Verifier:
         await self._ask(odd.node, CONDEMN, question, Condemned)
 
     async def _begin(self, node: str, begin: Begin) -> int | str:
-        """The ticket; or why there is none."""
+        """Start a comparison on a node and return its ticket, or the reason for the failure."""
         try:
             return (await self._ask(node, BEGIN, begin, Begun)).ticket
         except Refused as error:
@@ -216,11 +219,11 @@ class Verifier:
         marked: Marked,
         deadline: float,
     ) -> dict[str, dict[int, bytes]]:
-        """What each replica holds at the mark; who never says so gets into `skipped`.
+        """Return each replica's digests at the marker, adding replicas that fail to `skipped`.
 
         Raises:
-            _RetryComparison: the leader's own replica never came to the mark, or it met another one
-            first.
+            _RetryComparison: The leader's replica returned no digests, or a replica reached another
+                marker first.
         """
         loop = asyncio.get_running_loop()
         late, pause = loop.time() + WAIT_SECONDS, POLL_SECONDS
@@ -233,7 +236,7 @@ class Verifier:
                 silent[node] = silent[node] + 1 if told is None else 0
                 if told is None:
                     if silent[node] < SILENT_MAX:
-                        continue  # an answer may be lost
+                        continue  # A single reply may have been lost.
                     skipped[node] = "the node stopped responding"
                 elif isinstance(told, str):
                     skipped[node] = told
@@ -258,7 +261,7 @@ class Verifier:
         return {node: held[node] for node in tickets if node in held}
 
     async def _told(self, node: str, ticket: int) -> VerifyProgress | str | None:
-        """How far a replica is, or why it never will be; None: no answer."""
+        """Return a replica's progress, the reason it rejected the query, or None on no response."""
         try:
             return await self._ask(node, ASK, Ask(ticket), VerifyProgress)
         except Refused as error:

@@ -1,14 +1,14 @@
-"""What two replicas must have alike, as one short digest a shard (pure).
+"""Per-shard digests of the state that must be identical on all replicas.
 
-A digest covers everything that the group's log has made of a shard: its record, all rows of its
-copy (keys, values, versions, sessions, the names of requests), its change rows while it is on its
-way, and the configuration in force. All of that follows from the log. So at one index it is the
-same on every replica, to the byte, also of a shard that moves.
+A digest covers everything that the group's log determines for a shard: its record, all of its rows
+(keys, values, versions, sessions and idempotency keys), its change rows during a migration, and the
+current configuration. At a given index, this state is byte-for-byte identical on every replica,
+even for a migrating shard.
 
-What replicas may have of their own is left out: rows of copies that are over, which each deletes
-when it likes. No record names them, and so they are not found here.
+Rows of obsolete generations are excluded, because each replica garbage-collects them on its own
+schedule. No record refers to them, so the scan does not reach them.
 
-The controller's group has no shards. Its state is one part, number 0.
+The controller group has no shards. Its whole state is digested as shard 0.
 """
 
 from collections.abc import Collection, Generator, Iterator
@@ -33,7 +33,7 @@ from shardkv.statemachine.shard import prefixes
 DIGEST_BYTES: Final = 16
 SLICE_ROWS: Final = 256
 SLICE_BYTES: Final = 128 * 1024
-"""A slice of the work ends with the row that reaches one of these: a millisecond or so."""
+"""A slice ends at the row that reaches either limit, which takes about 1 ms."""
 
 _LENGTHS: Final = Struct(">II")
 _LAST_KEY: Final = b"\xff" * 8
@@ -42,7 +42,7 @@ Row = tuple[bytes, bytes]
 
 
 class Digest(NamedTuple):
-    """What a replica holds of one shard."""
+    """The digest of one shard on one replica."""
 
     shard: int
     digest: bytes
@@ -51,12 +51,13 @@ class Digest(NamedTuple):
 def digests(
     rows: Reader, gid: GroupId, wanted: Collection[int] = ()
 ) -> Generator[Digest | int, None, None]:
-    """Hash a state, in slices: a number is how many bytes were read since the last one, and the
-    caller may pause there.
+    """Hash a state in slices, yielding a `Digest` for each shard.
+
+    After each slice, this also yields the number of bytes read in it, and the caller may pause.
 
     Args:
-        rows: Do not change while this runs.
-        wanted: Only these shards; none: all that the group has a record of.
+        rows: The state, which must not change during the iteration.
+        wanted: The shards to hash, or all that have a record if empty.
     """
     count = size = 0
     for shard, part in _parts(rows, gid):
@@ -75,7 +76,7 @@ def digests(
 
 
 def _parts(rows: Reader, gid: GroupId) -> Iterator[tuple[int, Iterator[Row]]]:
-    """Each shard's rows."""
+    """Yield each shard with an iterator over its rows."""
     if gid == CONTROLLER:
         yield 0, rows.range(b"", _LAST_KEY)
         return
@@ -85,6 +86,6 @@ def _parts(rows: Reader, gid: GroupId) -> Iterator[tuple[int, Iterator[Row]]]:
         try:
             kept = prefixes(shard, decode_record(key, row))
         except RowDamaged:
-            kept = ()  # the row alone tells it from the others'
+            kept = ()  # The damaged record alone makes the digest differ.
         copies = [rows.range(prefix, end_of_copy(prefix)) for prefix in kept]
         yield int(shard), chain([(CONFIG_KEY, config), (key, row)], *copies)

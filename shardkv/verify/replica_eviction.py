@@ -1,13 +1,13 @@
-"""Whether a group goes on without a replica that has stopped for good. Only then may its data go.
+"""Check that a group can commit without a stopped replica before that replica's data is deleted.
 
-What is wrong about the replica is one shard, or a row of it. Its log may still be the only other
-one that holds what its leader had acknowledged: the third replica may lag, or be down. If the data
-went then, and the leader's disk with it, acknowledged writes would be lost for ever. So the data
-stays until somebody else has all of it.
+A divergent replica may be wrong in just one row. Its log may still be the only one besides the
+leader's that holds an acknowledged write, because the third replica may be lagging or down. If its
+data were deleted and the leader's disk then failed, that write would be lost permanently. The data
+is therefore kept until other replicas have all of it.
 
-How that is known: since this replica stopped, it has acknowledged nothing. So an entry that was put
-into the log after that, and is committed, was stored by a majority without it. Whoever stores an
-entry has all those before it (log matching, Raft section 5.3).
+The check relies on the replica having acknowledged nothing since it stopped. An entry that is
+appended after that and then committed was stored by a quorum without it. Any replica that stores an
+entry also has all earlier ones (the Log Matching property, Raft section 5.3).
 """
 
 import asyncio
@@ -26,16 +26,16 @@ log = logging.getLogger("shardkv.verify_service")
 
 CALL_SECONDS: Final = 2.0
 COMMIT_SECONDS: Final = 1.0
-"""How long the others have to commit the entry. If that is too short, they are asked again."""
+"""How long the other voters get to commit the entry. If they do not, the caller retries."""
 
 
 async def can_still_commit(
     transport: Transport, places: Mapping[str, str], gid: int, uuid: bytes
 ) -> bool:
-    """Whether the others of a group commit what comes now.
+    """Return whether the other voters of a group commit a newly appended entry.
 
     Args:
-        places: Where the other voters take clients' calls, by node.
+        places: The client address of each other voter, by node name.
     """
     others = Operator(transport, places)
     leads = await _leader(others, gid, uuid)
@@ -51,7 +51,7 @@ async def can_still_commit(
         return False
     await asyncio.sleep(COMMIT_SECONDS)
     now = await _leader(others, gid, uuid)
-    # Within one term an index names one entry.
+    # Within one term, an index identifies a unique entry.
     return now is not None and now[1].term == mark.term and now[1].commit >= mark.index
 
 

@@ -1,24 +1,24 @@
-"""Finds replicas that differ from the others, by itself and slowly, and has them made anew.
+"""Background scrubbing: detect divergent replicas at a low rate and have them replaced.
 
-The node that leads a group compares its replicas, one shard after the other, so that each is looked
-at about once a day (`comparison.py`). A shard takes one small log entry, and each replica reads its
-rows at `RATE_BYTES` a second. Nothing is remembered over a restart or a change of leaders: whoever
-comes next begins at a shard that chance picks, so none is left out for ever.
+A group's leader compares its replicas one shard at a time, so that each shard is checked about once
+a day (`comparison.py`). Each check costs one small log entry, and each replica reads its rows at
+`RATE_BYTES` per second. No progress is kept across restarts or leader changes. A new leader starts
+at a random shard, so no shard is skipped forever.
 
-When a replica is made anew without anybody being asked. It must be certain which one is wrong, and
-nothing that is right may be lost:
+A replica is replaced automatically only if it is certainly the wrong one and no correct data can be
+lost:
 
-- every voter has answered, and all but one hold the same. So those that stay are all alive and
-  alike, and have all that was committed up to that entry. Of two voters nobody knows, and it is
-  only told;
-- a second comparison finds the same one;
-- no member comes or goes, and `heal` is on.
+- Every voter responded, and all but one agree. The remaining voters are therefore alive and
+  identical, and have everything committed up to that entry. With two voters, the difference is only
+  reported.
+- A second comparison identifies the same replica.
+- No membership change is in progress, and `heal` is enabled.
 
-Then that replica is told to stop. It checks that it differs, by what it has hashed itself, and
-deletes its data once the others go on without it (`replica_eviction.py`). From then on it is to its
-group as a voter whose disk was lost: its id never votes again, and healing puts a new one in its
-place, which the others fill (`healing/planner.py`). If it led the group, another one does from the
-moment it stopped, so it fills nobody.
+That replica is then told to stop. It confirms the difference against its own digest, and deletes
+its data once the others can commit without it (`replica_eviction.py`). The group then treats it as
+a voter that lost its disk: its ID never votes again, and self-healing replaces it with a new
+replica copied from the others (`healing/planner.py`). If it was the leader, another replica takes
+over when it stops, so it is never the source of that copy.
 """
 
 import asyncio
@@ -41,24 +41,24 @@ from shardkv.verify.comparison import Comparison, DivergentReplica, Group, Verif
 log = logging.getLogger("shardkv.inspecting")
 
 ROUND_SECONDS: Final = 24 * 3600.0
-"""In about this time each shard of a group is compared once."""
+"""The approximate time in which every shard of a group is compared once."""
 PAUSE_SECONDS_MIN: Final = 1.0
 RATE_BYTES: Final = 4 * 1024 * 1024
 AGAIN_SECONDS: Final = 120.0
-"""How often a shard that differed is compared again, until it does not."""
+"""The interval at which a divergent shard is compared again until it matches."""
 COMPARE_SECONDS: Final = 3600.0
-"""A shard that takes longer to read is given up for this time."""
+"""The timeout for reading one shard, after which it is skipped for this round."""
 ALL: Final = -1
-"""Stands for a shard where a group is compared as a whole."""
+"""A placeholder shard number for a group that is compared as a whole."""
 
 
 class Scrubber:
-    """`start` it; it compares what is led here until `close`.
+    """The scrubber for the groups that this node leads, which runs from `start` until `close`.
 
     Args:
-        places: Node name -> where it takes clients' calls, as far as is known now.
-        shards: The shards that a group holds here, awaits or gives away.
-        heal: Whether a replica that differs is made anew; else it is only told.
+        places: Returns the currently known client address of each node.
+        shards: Returns a group's local shards, including incoming and outgoing ones.
+        heal: Whether a divergent replica is replaced or only reported.
     """
 
     def __init__(
@@ -79,14 +79,14 @@ class Scrubber:
         self._shards = shards
         self._heal = heal
         self._round_seconds = round_seconds
-        self._due: dict[GroupId, float] = {}  # when the next shard of a group led here is compared
+        self._due: dict[GroupId, float] = {}  # when each group's next comparison is due
         self._last: dict[GroupId, int] = {}  # the shard that was compared last
         self._differences: dict[tuple[GroupId, int], str] = {}
         self._look_again_at = 0.0
         self.compared = 0
-        """How many shards have been compared since the start."""
+        """The number of shards compared since startup."""
         self.found = 0
-        """How many replicas were found to differ since the start."""
+        """The number of divergent replicas found since startup."""
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -97,12 +97,12 @@ class Scrubber:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """What was found and has not been put right yet, for `/health`."""
+        """The unresolved differences, for `/health`."""
         return tuple(self._differences.values())
 
     @property
     def counts(self) -> tuple[int, int]:
-        """How many shards have been compared since the start, and how many differ now."""
+        """The number of shards compared since startup, and the number that currently differ."""
         return self.compared, len(self._differences)
 
     async def _run(self) -> None:
@@ -112,7 +112,7 @@ class Scrubber:
             for gid in [gid for gid in self._due if gid not in led]:
                 del self._due[gid]
             for gid, _ in [one for one in self._differences if one[0] not in led]:
-                self._forget(gid)  # whoever leads it now finds out anew
+                self._forget(gid)  # The new leader will detect the difference again.
             for gid, replica in led.items():
                 pause = max(PAUSE_SECONDS_MIN, self._round_seconds / max(1, len(self._parts(gid))))
                 if gid not in self._due:
@@ -129,10 +129,12 @@ class Scrubber:
             await asyncio.sleep(min(max(next_due - loop.time(), PAUSE_SECONDS_MIN), 60.0))
 
     async def _look_again(self, led: Mapping[GroupId, Replica]) -> None:
-        """Compare what differed once more: it is put right long before its turn comes again."""
+        """Recheck the known differences, which are repaired long before their next regular
+        check.
+        """
         for gid, shard in list(self._differences):
             if shard != ALL and shard not in self._parts(gid):
-                self._differences.pop((gid, shard), None)  # another group holds it by now
+                self._differences.pop((gid, shard), None)  # The shard has moved to another group.
             else:
                 await self._inspect(gid, led[gid], () if shard == ALL else (shard,))
 
@@ -141,12 +143,14 @@ class Scrubber:
             del self._differences[key]
 
     def _parts(self, gid: GroupId) -> Sequence[int]:
-        """What is compared one after the other; none: all at once. A leader that holds nothing may
-        be the one that is wrong, and the others hold shards."""
+        """Return the shards to compare in turn, or none to compare the whole group at once.
+
+        A leader without shards compares everything, because it may itself be the divergent replica.
+        """
         return () if gid == CONTROLLER else self._shards(gid)
 
     def _next(self, gid: GroupId) -> tuple[int, ...]:
-        """The shard after the one that was compared last; a leader begins anywhere."""
+        """Return the shard after the last one compared. A new leader starts at a random shard."""
         parts = self._parts(gid)
         if not parts:
             return ()
@@ -154,11 +158,11 @@ class Scrubber:
         return (next((part for part in parts if part > last), parts[0]),)
 
     async def _inspect(self, gid: GroupId, replica: Replica, shards: tuple[int, ...]) -> None:
-        """Compare one shard of a group, or all of it."""
+        """Compare one shard of a group, or the whole group if `shards` is empty."""
         shard = shards[0] if shards else ALL
         membership = replica.core.membership
         if membership.outgoing or membership.learners:
-            return  # its members are changing: later
+            return  # Skip the group while its membership is changing.
         found = await self._compare(gid, replica, shards)
         if found.trouble:
             log.debug("group %d: replicas were not compared: %s", gid, found.trouble)
@@ -199,7 +203,7 @@ class Scrubber:
     async def _condemn(self, found: Comparison, odd: DivergentReplica) -> None:
         try:
             await self._verifier().condemn(found, odd)
-        except (RpcError, BadAdmin) as error:  # it is found again
+        except (RpcError, BadAdmin) as error:  # The next comparison will find it again.
             log.warning("failed to notify %s that its replica has diverged: %s", odd.node, error)
 
     async def _compare(self, gid: GroupId, replica: Replica, shards: tuple[int, ...]) -> Comparison:

@@ -1,23 +1,23 @@
-"""A node's part when replicas are compared: it hashes the state of its own at a place in the log.
+"""The node side of a replica comparison: hash the local state at a given log index.
 
-Why all replicas hash the same state. An index names one entry for ever, and each replica applies
-the log in order. So the state after a given entry is one, whoever holds it, if nothing went wrong;
-to compare states of two moments would say nothing. Writes go on meanwhile, and no two replicas ever
-rest at one index by chance. Therefore a replica is first told to wait, and then its leader puts a
-*mark* into the log, an entry without a command (`rsm.NO_COMMANDS`). Each replica holds its
-state in the very step that applied the mark (`Replica.capture_after`), and reads it out later, from
-a snapshot of the database that nobody's writes change.
+All replicas must hash the same state. A committed index identifies one entry forever, and every
+replica applies the log in order, so the state after a given entry is identical on all correct
+replicas. States from different indexes cannot be compared, and with ongoing writes, replicas never
+happen to rest at the same index. Each replica is therefore first told to wait, and the leader then
+appends a *marker*, an entry without a command (`rsm.NO_COMMANDS`). Each replica pins a database
+snapshot in the same step that applies the marker (`Replica.capture_after`), and reads it later,
+unaffected by further writes.
 
-Another way would be to name an index a little ahead of the leader. But a quiet group never gets
-there, and under load a slow call comes too late. A mark is there as soon as it is asked for, and
-costs one small entry. It has no number of its own: where two comparisons of one group meet, a
-replica may hold its state at the other one's mark. The answer says at which index it was, and
-whoever compares looks only at equal ones, and asks again (`comparison.py`).
+An alternative would be to choose an index slightly ahead of the leader. However, an idle group
+never reaches that index, and under load a slow RPC arrives too late. A marker is available
+immediately and costs one small entry. It carries no ID, so if two comparisons of one group overlap,
+a replica may pin its state at the other one's marker. The reply includes the index, and the caller
+compares only equal indexes and otherwise retries (`comparison.py`).
 
-What it costs: to hold a state copies nothing, but the database must keep old rows until it is read.
-Reading goes in slices of a millisecond, with pauses that keep to the rate that was asked for, and
-keeps one row in memory. So a node holds `READINGS_MAX` states at most, each only as long as
-somebody asks how far it is.
+Pinning a snapshot copies nothing, but the database must retain old rows until it has been read.
+Reading proceeds in slices of about 1 ms, with pauses that enforce the requested rate, and keeps one
+row in memory. A node holds at most `READINGS_MAX` snapshots, each only while the caller keeps
+polling its progress.
 """
 
 import asyncio
@@ -61,20 +61,22 @@ from shardkv.verify.replica_eviction import can_still_commit
 log = logging.getLogger("shardkv.verify_service")
 
 READINGS_MAX: Final = 16
-"""How many states a node holds at a time, waits for and remembers the digests of."""
+"""The maximum number of comparisons on a node, whether waiting, reading or finished."""
 IDLE_SECONDS: Final = 30.0
-"""A state that nobody has asked about for so long is let go."""
+"""How long a comparison is kept without being polled."""
 SLICE_PAUSE_SECONDS: Final = 0.004
-"""The least pause between two slices: whatever is asked for, clients get most of the node."""
+"""The minimum pause between slices, which leaves most CPU time to clients at any rate."""
 DROP_SECONDS: Final = 10.0
-"""How long a condemned replica is silent before its data goes, if the others go on without it
-(`replica_eviction.py`). If they do not, they are asked again after so long."""
+"""How long a divergent replica stays stopped before its data is deleted.
+
+If the others cannot commit without it (`replica_eviction.py`), the check repeats at this interval.
+"""
 DIFFERS: Final = "its state differs from that of the other replicas"
-"""How the reason begins why a condemned replica stopped."""
+"""The prefix of the stop reason of a divergent replica."""
 
 
 class _DigestJob:
-    """A replica's state that is waited for, read or known."""
+    """One comparison on one replica: waiting for the marker, reading, or finished."""
 
     def __init__(self, replica: Replica, question: Begin) -> None:
         self.replica = replica
@@ -107,26 +109,26 @@ class _DigestJob:
             self.let_go()
 
     def let_go(self) -> None:
-        """Keep no snapshot of the database."""
+        """Release the database snapshot."""
         if self.capture is not None:
             self.capture.close()
             self.capture = None
 
     def end(self) -> None:
-        """Nobody wants to know any more."""
+        """Cancel the job."""
         self.end_waiting()
         if self.timer is not None:
             self.timer.cancel()
         if self.task is not None:
-            self.task.cancel()  # it lets go of its state
+            self.task.cancel()  # The task releases its snapshot.
 
 
 class VerifyService:
-    """Serves the `verify.*` calls of one node.
+    """The handler of a node's `verify.*` RPCs.
 
     Args:
-        retire: Stops a group's replica here and deletes it, durably.
-        rng: Draws tickets, so that none of an earlier process comes again.
+        retire: Stops the local replica of a group and durably deletes it.
+        rng: The source of tickets, which are random so that they do not repeat after a restart.
     """
 
     def __init__(
@@ -140,7 +142,7 @@ class VerifyService:
         self._transport: Transport | None = None
 
     def serve(self, transport: Transport) -> None:
-        """Answer on a transport, and ask others by it."""
+        """Register the RPC handlers, and use the transport to query other nodes."""
         self._transport = transport
         transport.serve(BEGIN, rpc_handler(Begin, self.begin))
         transport.serve(MARK, rpc_handler(Mark, self.mark))
@@ -148,7 +150,7 @@ class VerifyService:
         transport.serve(CONDEMN, rpc_handler(Condemn, self.condemn))
 
     async def close(self) -> None:
-        """Let every state go."""
+        """Cancel all jobs and release their snapshots."""
         tasks = [reading.task for reading in self._readings.values() if reading.task is not None]
         for ticket in list(self._readings):
             self._let_go(ticket)
@@ -157,7 +159,7 @@ class VerifyService:
         await asyncio.gather(*tasks, *self._dropping.values(), return_exceptions=True)
 
     async def begin(self, question: Begin) -> Begun:
-        """Wait for the next mark of a group here."""
+        """Start a job that waits for the group's next marker."""
         replica = self._replica(question.gid, question.uuid)
         if len(self._readings) >= READINGS_MAX:
             raise Refused(
@@ -170,7 +172,7 @@ class VerifyService:
         return Begun(ticket, replica.id)
 
     async def mark(self, question: Mark) -> Marked:
-        """Put a mark into a group that is led here."""
+        """Append a marker to the log of a group that this node leads."""
         replica = self._replica(question.gid, question.uuid)
         try:
             placed = replica.propose(NO_COMMANDS)
@@ -181,7 +183,7 @@ class VerifyService:
         return Marked(placed.index, placed.term)
 
     async def ask(self, question: Ask) -> VerifyProgress:
-        """How far a comparison is."""
+        """Return the progress of a comparison."""
         reading = self._reading(question.ticket)
         if reading.replica.stopped_because is not None and reading.state == WAITING:
             raise Refused(
@@ -198,11 +200,11 @@ class VerifyService:
         )
 
     async def condemn(self, question: Condemn) -> Condemned:
-        """Stop a replica whose state is wrong: it must not lead, answer reads or fill others.
+        """Stop a divergent replica, so that it cannot lead, serve reads or send snapshots.
 
-        That the others agree is the caller's word. That this one differs is checked here, by what
-        it has hashed itself; so a call that was meant for another, or for an earlier state, does
-        nothing.
+        The node trusts the caller that the other replicas agree, but checks against its own digest
+        that this replica differs. A request meant for another replica or an earlier state therefore
+        has no effect.
         """
         reading = self._reading(question.ticket)
         if reading.state != DONE or reading.digests.get(question.shard, b"") == question.digest:
@@ -226,11 +228,12 @@ class VerifyService:
         return Condemned()
 
     async def _drop(self, replica: Replica, places: Mapping[str, str]) -> None:
-        """Delete the data of a replica that has stopped for good. To its group it is as a voter
-        whose disk was lost, and healing puts a new one in its place.
+        """Delete the data of a permanently stopped replica once the group can commit without it.
+
+        The group treats it as a voter that lost its disk, and self-healing replaces it.
 
         Args:
-            places: Where the others of the group take clients' calls, by node.
+            places: The client address of each other member, by node name.
         """
         assert self._transport is not None, "serve() must be called first"
         gid, uuid = replica.gid, replica.record.uuid
@@ -264,7 +267,7 @@ class VerifyService:
         return reading
 
     def _remember(self, ticket: int) -> None:
-        """For `IDLE_SECONDS` from now on."""
+        """Reset the job's idle timer to `IDLE_SECONDS`."""
         reading = self._readings[ticket]
         if reading.timer is not None:
             reading.timer.cancel()
