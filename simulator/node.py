@@ -49,11 +49,11 @@ KEPT: Final = "kept"
 
 
 _HEALING: Final = {
-    "give": "healing gave a group more copies",
-    "re-create": "healing made a replica anew",
-    "take": "healing took a change back",
-    "hand": "healing handed a leadership on",
-    "found": "healing founded groups on new nodes",
+    "add": "healing gave a group more copies",
+    "replace": "healing made a replica anew",
+    "cancel": "healing took a change back",
+    "transfer": "healing handed a leadership on",
+    "create": "healing founded groups on new nodes",
     "move": "healing moved a replica further from others",
 }
 """Probe names by the first word of a healing step (`shardkv.healing.planner.describe`)."""

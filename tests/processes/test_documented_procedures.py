@@ -224,7 +224,7 @@ class Reader:
                 process.poll()  # what has ended is no zombie for the page's shell
             if matches(prints, said):
                 return
-            early = "no node" in done.stdout or "is not responding" in done.stdout
+            early = re.search("no node|unknown node|is not responding", done.stdout)
             assert (early or self.patient) and time.monotonic() < deadline, (
                 f"$ {line}\nprinted\n{done.stdout}and the page says\n" + "\n".join(prints)
             )
