@@ -25,7 +25,7 @@ from shardkv.util.import_check import check_packages_not_shadowed, install_missi
 check_packages_not_shadowed()
 install_missing_server_hint()
 
-import labrpc.grpc  # noqa: F401 - a setting of gRPC, before anybody imports that
+import labrpc.grpc  # noqa: F401 - configures gRPC before anything imports it
 import raft  # noqa: F401 - found now, so that a later change of sys.path cannot hide it
 import shardctrler  # noqa: F401
 from shardkv.util.lazy_import import load as _load

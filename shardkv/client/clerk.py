@@ -376,7 +376,7 @@ class Clerk:
 
         Returns:
             The key's new version, or 0 for a hinted write. Versions increase with every write and
-            may skip numbers, so an unchanged version means that the key has not been written since.
+            may skip numbers. An unchanged version means that the key has not been written since.
 
         Raises:
             InvalidArgument: The key, value, TTL or version is out of range. Nothing was written.

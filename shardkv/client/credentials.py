@@ -42,7 +42,7 @@ from shardkv.util.lazy_import import fork_safe
 from shardkv.util.pem import has_token
 
 log = logging.getLogger("shardkv.access")
-TOKEN_FILE: Final = "SHARDKV_TOKEN_FILE"  # noqa: S105 - names of variables
+TOKEN_FILE: Final = "SHARDKV_TOKEN_FILE"  # noqa: S105 - variable names, not secrets
 TOKEN: Final = "SHARDKV_TOKEN"  # noqa: S105
 USER: Final = "SHARDKV_USER"
 PASSWORD: Final = "SHARDKV_PASSWORD"  # noqa: S105

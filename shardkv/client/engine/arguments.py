@@ -1,4 +1,7 @@
-"""What callers give, as operations are made of it. An `object` is checked, not believed."""
+"""Validation and conversion of the arguments of client calls.
+
+Parameters typed as `object` come straight from the caller and are checked at run time.
+"""
 
 import asyncio
 import math
@@ -44,7 +47,7 @@ def write(
     once: object,
     marks: ReadSession | None,
 ) -> Pending:
-    """A write that was not sent yet. Raises InvalidArgument."""
+    """Build a pending write. Raise `InvalidArgument` if an argument is invalid."""
     expected = None if if_version is None else version(if_version)
     key_bytes = octets(key, "key")
     value_bytes = value if type(value) is bytes else octets(value, "value")
@@ -63,9 +66,10 @@ def write(
 def write_with_ttl(
     op: Op, key: object, value: object, ttl: object, if_version: object, once: object
 ) -> tuple[BatchWrite, IdempotencyKey | None]:
-    """Return a write with a TTL, and its idempotency key. Raises InvalidArgument."""
+    """Return a write with a TTL and its idempotency key, or raise `InvalidArgument`."""
     name, content = octets(key, "key"), octets(value, "value")
-    if content.startswith(HEAD) and not name.startswith(HIDDEN):  # a file may hold anything
+    # A file's chunks may contain any bytes.
+    if content.startswith(HEAD) and not name.startswith(HIDDEN):
         raise file_head_error()
     one = BatchWrite(op, name, content, version(if_version), ttl_ms(ttl))
     request = idempotency_digest(once)
@@ -73,8 +77,11 @@ def write_with_ttl(
 
 
 def file_head_error() -> ShardKVError:
-    """The error for a value that was taken from the key of a file. A second key with it would be a
-    second name for the same chunks, and they end with the first one."""
+    """Return the error for an attempt to write a file's head as a plain value.
+
+    A second key with that head would reference the same chunks, which are garbage-collected with
+    the first key.
+    """
     return InvalidArgument(
         "this value is the internal header of a file and cannot be written directly; copy the "
         "file with kv.files"
@@ -82,11 +89,10 @@ def file_head_error() -> ShardKVError:
 
 
 def seconds_of(timeout: object, what: str = "timeout") -> float:
-    """A timeout as a number. Whether it leaves any time is for the caller to judge
-    (`invalid_timeout_error`).
+    """Check that a timeout is a number. The caller checks its range (`invalid_timeout_error`).
 
     Args:
-        what: The argument's name.
+        what: The argument's name, for the error message.
     """
     if isinstance(timeout, int | float):
         return timeout
@@ -94,18 +100,18 @@ def seconds_of(timeout: object, what: str = "timeout") -> float:
 
 
 def invalid_timeout_error(seconds: float, what: str = "timeout") -> ShardKVError:
-    """The error for a timeout that is not above 0, or is no number."""
+    """Return the error for a timeout that is NaN or not positive."""
     if math.isnan(seconds):
         return InvalidArgument(f"{what} must be a number of seconds, not NaN")
     return Unavailable(f"{what} of {seconds:g} s leaves no time for the request: nothing was sent")
 
 
 def check_session(session: object, cluster: bytes) -> ReadSession | None:
-    """The session to tell what was shown, checked before anything is sent.
+    """Validate a `session` argument before anything is sent.
 
-    An object that is no session would only fail when the answer is there: a write that was done
-    would be said not to be, and so would all that shared its frame. And the marks of another
-    cluster mean nothing here: no replica would ever come to them.
+    An invalid object would otherwise fail only when the response arrives, so that an applied write,
+    and every other operation in its frame, would be reported as failed. The causal tokens of
+    another cluster are meaningless here, and no replica would ever reach them.
     """
     if session is None:
         return None
@@ -122,7 +128,7 @@ def check_session(session: object, cluster: bytes) -> ReadSession | None:
 
 
 def key_of(key: object) -> bytes:
-    """A key within its limits."""
+    """Convert a key to bytes and check its length."""
     data = octets(key, "key")
     if not KEY_BYTES_MIN <= len(data) <= KEY_BYTES_MAX:
         check_key(data)
@@ -150,11 +156,10 @@ def collection_items(
 
 
 def mapping(given: Mapping[Key, T], what: str, example: str) -> dict[Key, T]:
-    """Return a mapping, or an iterable of pairs, as a dict. The arguments are as in
-    `collection_items`."""
+    """Convert a mapping or an iterable of pairs to a dict. See `collection_items` for arguments."""
     if hasattr(given, "keys"):
         return dict(given)
-    items: Iterable[Any] = given  # not the keys of a mapping, which compiled code would check for
+    items: Iterable[Any] = given  # Untyped, or compiled code would check that the items are keys.
     pairs: list[Any] = [
         collection_items(pair, f"each item of {what}", "(key, value)")
         for pair in collection_items(items, what, example)
@@ -178,7 +183,7 @@ def idempotency_key_of(idempotency_key: object, once: object) -> IdempotencyKey 
 
 
 def idempotency_digest(once: object, what: str = "once") -> IdempotencyKey | None:
-    """The name of a request as it travels: a digest."""
+    """Validate an idempotency key, and return the digest that is sent in its place."""
     if once is None or isinstance(once, IdempotencyKey):
         return once
     name = octets(once, what)
@@ -188,7 +193,7 @@ def idempotency_digest(once: object, what: str = "once") -> IdempotencyKey | Non
 
 
 def octets(value: object, what: str) -> bytes:
-    """Bytes as they are; text as UTF-8."""
+    """Convert a bytes-like object or a string (as UTF-8) to bytes."""
     if type(value) is bytes:
         return value
     if isinstance(value, str):
@@ -204,7 +209,7 @@ def octets(value: object, what: str) -> bytes:
 
 
 def version(given: object) -> Version | None:
-    """`if_version`, as a version."""
+    """Validate an `if_version` argument."""
     if given is None:
         return None
     if type(given) is int:
@@ -216,18 +221,18 @@ def version(given: object) -> Version | None:
 
 
 def ttl_ms(seconds: object) -> int | None:
-    """The ttl of a write as it travels. Raises InvalidArgument."""
+    """Convert a write's `ttl` argument to its wire value, or raise `InvalidArgument`."""
     if seconds is None:
         return None
     return KEEP_MS if seconds is KEEP else new_ttl_ms(seconds)
 
 
 def new_ttl_ms(seconds: object) -> int:
-    """How long a key lives from now on. Raises InvalidArgument."""
+    """Validate a TTL in seconds and return it in milliseconds, or raise `InvalidArgument`."""
     if type(seconds) not in (int, float):
         kind = type(seconds).__name__
         raise InvalidArgument(f"ttl must be a number of seconds, not {kind}")
     assert isinstance(seconds, int | float)
-    if not TTL_SECONDS_MIN <= seconds <= TTL_SECONDS_MAX:  # nor NaN
+    if not TTL_SECONDS_MIN <= seconds <= TTL_SECONDS_MAX:  # This also rejects NaN.
         raise TtlOutOfRange(seconds)
     return round(seconds * 1000)

@@ -1,8 +1,9 @@
-"""What a clerk knows of the cluster: the configuration that it routes by, and where members are.
+"""The client's cached view of the cluster: the shard configuration and member addresses.
 
-It is learnt from the controller, one question at a time however many operations wait for it. A
-stale read can do with any configuration, so it may also come from a node, for the controller may
-have no majority. Whoever waits in vain is told which nodes are missing, as far as that is known.
+The view is fetched from the controller, with one request at a time however many operations wait for
+it. A stale read can use any configuration, so it may also get one from a node, in case the
+controller has no quorum. If a wait times out, the error names the unavailable nodes as far as they
+are known.
 """
 
 import asyncio
@@ -26,16 +27,16 @@ from shardkv.util.backoff import Backoff
 log = logging.getLogger("shardkv.operations")
 
 REFRESH_SECONDS: Final = 1.0
-"""How long a list waits for a newer configuration before it goes on with the one that it has."""
+"""How long a listing waits for a newer configuration before it continues with the current one."""
 
 
 class Controller(Protocol):
-    """The shard controller, as a client of it sees it."""
+    """The client-side interface of the shard controller."""
 
     async def newest(self) -> View:
-        """The newest configuration and where everybody is now, linearizably.
+        """Return the latest configuration and member addresses, read linearizably.
 
-        Whatever it raises means "ask again later".
+        Any exception means that the caller should retry later.
         """
         ...
 
@@ -44,20 +45,22 @@ class Subscriber(NamedTuple):
     """A request engine that routes by a `ClusterView`."""
 
     waiting: Sized
-    """Its operations in flight. The view stops asking while no subscriber has any."""
+    """The engine's operations in flight. Refreshing stops while no subscriber has any."""
     changed: Callable[[View, bool], None]
-    """Called with each accepted view, and with whether its configuration is a new one."""
+    """Called with each accepted view, and with whether its configuration is new."""
     denied: Callable[[ShardKVError], None]
     """Called with the reason when the cluster rejects this client permanently."""
 
 
 class ClusterView:
-    """The newest view that one clerk has, and how it comes by a newer one.
+    """Holds one client's latest view, and refreshes it on demand.
 
     Args:
-        controller: Where configurations come from.
-        nodes: Who may be asked for the configuration that it knows, and how it is. None: nobody.
-        routing: Key to shard; None: the store's own, for as many shards as the configuration has.
+        controller: The source of configurations.
+        nodes: Returns the nodes that can be asked for their configuration and status, or None if
+            there are none.
+        routing: Maps keys to shards. If None, the default routing is used with the configuration's
+            number of shards.
     """
 
     def __init__(
@@ -70,7 +73,7 @@ class ClusterView:
     ) -> None:
         self.view: View | None = None
         self.routing = routing
-        self.trouble = ""  # why there is nothing newer, as far as is known
+        self.trouble = ""  # Why the last refresh failed, if known.
         self._transport = transport
         self.controller = controller
         self.nodes = nodes
@@ -80,11 +83,11 @@ class ClusterView:
         self._diagnosis = Diagnosis(transport, nodes, self._is_lost) if nodes is not None else None
         self._refreshing: asyncio.Task[None] | None = None
         self._looking_around: asyncio.Task[None] | None = None
-        self._lists_waiting = 0  # for any configuration
+        self._lists_waiting = 0  # Listings that are waiting for a configuration.
         self._closed = False
 
     def subscribe(self, subscriber: Subscriber) -> None:
-        """Tell an engine about every later view."""
+        """Notify an engine of every later view."""
         self._subscribers.append(subscriber)
 
     @property
@@ -92,7 +95,7 @@ class ClusterView:
         return any(len(subscriber.waiting) for subscriber in self._subscribers)
 
     def close(self) -> "list[asyncio.Task[None]]":
-        """Ask no more; returns what has yet to end."""
+        """Stop refreshing, and return the cancelled tasks for the caller to await."""
         self._closed = True
         tasks = [task for task in (self._refreshing, self._looking_around) if task is not None]
         for task in tasks:
@@ -101,7 +104,7 @@ class ClusterView:
 
     @property
     def config(self) -> ShardConfig | None:
-        """None before the first one was heard."""
+        """The current configuration, or None until the first one arrives."""
         return None if self.view is None else self.view.config
 
     def adopt(self, view: View) -> None:
@@ -117,18 +120,18 @@ class ClusterView:
         self.view = view
         self.trouble = ""
         is_new = before is None or view.config.number != before.config.number
-        for subscriber in list(self._subscribers):  # rerouting may create another engine
+        for subscriber in list(self._subscribers):  # Rerouting may create another engine.
             subscriber.changed(view, is_new)
 
     def members(self, gid: GroupId) -> tuple[Address, ...]:
-        """Where a group's members take clients' calls, as far as is known now."""
+        """Return the client addresses of a group's members in the current view."""
         assert self.view is not None, "routing requires a configuration"
         return members_of(self.view, gid)
 
-    # Something newer
+    # Refreshing the view
 
     def refresh(self) -> None:
-        """Learn the newest configuration; one question at a time."""
+        """Start fetching the latest configuration, unless a fetch is already in flight."""
         if self._closed:
             return
         if self._diagnosis is not None:
@@ -142,7 +145,7 @@ class ClusterView:
         while True:
             try:
                 view = await self.controller.newest()
-            except ShardCtrlerError as error:  # the operations' deadlines bound it
+            except ShardCtrlerError as error:  # The operations' deadlines limit the retries.
                 self.trouble = f"controller: {error}"
                 log.debug("failed to fetch the configuration from the controller: %s", error)
                 if denied := self._denial(error):
@@ -152,7 +155,7 @@ class ClusterView:
                 self.adopt(view)
                 return
             if not self._waiting:
-                return  # nobody waits for it any more
+                return  # No operation is waiting any longer.
             await asyncio.sleep(backoff.next())
 
     def _denial(self, error: ShardCtrlerError) -> ShardKVError | None:
@@ -166,12 +169,12 @@ class ClusterView:
     def _learnt(self, task: "asyncio.Task[None]") -> None:
         self._refreshing = None
         if not task.cancelled() and (error := task.exception()) is not None:
-            raise error  # a mistake of ours: let the loop's handler report it
+            raise error  # This is a bug, so let the loop's exception handler report it.
         if self.view is None and self._waiting:
-            self.refresh()  # one that came between the task's last look and now
+            self.refresh()  # An operation arrived after the task's last check.
 
     def look_around(self) -> None:
-        """A stale read waits for any configuration, and the controller may have no majority."""
+        """Ask the nodes for a configuration for a stale read, in case the controller is down."""
         if self._looking_around is None and self.nodes is not None and not self._closed:
             self._looking_around = self._loop.create_task(self._ask_around(self.nodes))
 
@@ -184,12 +187,13 @@ class ClusterView:
         self._looking_around = None
 
     async def current(self, refresh: bool, stale: bool) -> View | None:
-        """The view to route a list by; asked for where there is none, or with `refresh`. For a
-        stale read any that a node knows will do to begin with.
+        """Return the view for routing a listing, fetching it if there is none or `refresh` is set.
+
+        If `stale` is set, the initial view may come from any node.
 
         Raises:
-            Closed: nobody is asked any more.
-            NotAllowed: this client is told none.
+            Closed: The client is closed.
+            NotAllowed: This client may not read the configuration.
             IncompatibleCluster: Another cluster has replaced this client's.
         """
         if self._closed:
@@ -207,7 +211,7 @@ class ClusterView:
                     self.adopt(await self.controller.newest())
             except TimeoutError:
                 self.trouble = "controller: request timed out"
-            except ShardCtrlerError as error:  # the caller asks again, within its time
+            except ShardCtrlerError as error:  # The caller retries until its deadline.
                 self.trouble = f"controller: {error}"
                 if denied := self._denial(error):
                     raise denied from None
@@ -216,10 +220,10 @@ class ClusterView:
         return self.view
 
     async def known_routing(self, seconds: float) -> Routing:
-        """Key to shard; asked for where it is not known yet.
+        """Return the key-to-shard routing, fetching the configuration first if necessary.
 
         Raises:
-            Unavailable: nobody said it in time.
+            Unavailable: The configuration did not arrive in time.
         """
         backoff = Backoff(self._rng)
         try:
@@ -236,30 +240,30 @@ class ClusterView:
             ) from None
         return self.routing
 
-    # Why nobody answers
+    # Diagnosis of timeouts
 
     @property
     def trouble_of_any(self) -> str:
-        """Why there is no configuration at all."""
+        """The reason why there is no configuration yet."""
         turned_away: str = getattr(self.controller, "turned_away", "")
         return self.trouble or turned_away or "no configuration yet"
 
     def outage(self, gid: GroupId) -> str:
-        """Which nodes a group lacks, and what to do; "" if that is not so, or not known."""
+        """Describe a group's unavailable nodes and what to do, or return "" if none are known."""
         return "" if self._diagnosis is None else self._diagnosis.why(gid)
 
     def outage_of_any(self) -> str:
-        """The same of all groups, for lists. To ask makes the nodes be asked soon."""
+        """Return `outage` for all groups, and schedule a new diagnosis. Used by listings."""
         if self._diagnosis is None:
             return ""
         self._diagnosis.suspect()
         return self._diagnosis.why()
 
     def _is_lost(self) -> bool:
-        """Whether anything waits for any configuration at all."""
+        """Return whether any operation is waiting for the first configuration."""
         return self.view is None and bool(self._waiting or self._lists_waiting)
 
 
 def members_of(view: View, gid: GroupId) -> tuple[Address, ...]:
-    """Where a group's members take clients' calls, by a view."""
+    """Return the client addresses of a group's members in a view."""
     return tuple(Address(member.address) for member in view.members(gid))

@@ -21,7 +21,7 @@ from shardkv.protocol.kv import Get, Result
 from shardkv.types import Answer, Code, SessionId, Version
 
 Note = Callable[[SessionId, int], "asyncio.Future[None]"]
-"""Keeps a write's session and sequence; resolves when they are durable."""
+"""Persists a write's session ID and sequence number. The future resolves when they are durable."""
 
 
 class Superseded(ShardKVError):
@@ -33,16 +33,16 @@ class Withdrawn(ShardKVError):
 
 
 class Forgotten(ShardKVError):
-    """The group cannot report the outcome. The write may have been applied, but not from now on."""
+    """The group cannot report the outcome. The write may have been applied, but will not be now."""
 
 
 class Delivery(Pending):
     """One hinted write. Its future resolves to the `Base` in which it left the key.
 
     Attributes:
-        base: The state that it may replace; None for any state.
+        base: The state that the write may replace, or None for any state.
         is_plain: Whether it is sent as an ordinary conditional write, which every group accepts.
-        note: Persists its deduplication ID; None while the owner does not need that.
+        note: Persists its deduplication ID, or None while the owner does not need that.
     """
 
     __slots__ = ("_noted", "base", "is_plain", "note", "stamp")
@@ -75,11 +75,11 @@ class Delivery(Pending):
         state = _state_in(answer)
         if state.position or self.base is None:
             return state
-        return Base(Version(0), self.base.position)  # a plain delete removed the base's version
+        return Base(Version(0), self.base.position)  # A plain delete removed the base's version.
 
     @property
     def number(self) -> tuple[SessionId, int]:
-        """Under which it travels."""
+        """The deduplication ID: the session ID and sequence number."""
         assert self.session is not None, "the delivery has no sequence number yet"
         return self.session.number, self.seq
 
@@ -93,20 +93,20 @@ class Delivery(Pending):
         )
 
     def noted(self) -> None:
-        """Its owner knows the number that it has."""
+        """Record that the owner has persisted the current deduplication ID."""
         assert self.session is not None, "the delivery has no sequence number yet"
         self._noted = (self.session.number, self.seq)
 
     def resume(self, session: SessionId, seq: int, now: float) -> None:
-        """An earlier process may have sent it under this number.
+        """Reuse the deduplication ID under which an earlier process may have sent this write.
 
-        It goes with the lowest floor. So it lets the group forget nothing, and the group's own
-        floor, which never falls, is what counts.
+        The write is sent with the lowest possible floor, so it does not let the group discard any
+        result. The group's own floor, which never decreases, applies instead.
         """
         self._go_on(Session(session, now, SESSION_WINDOW), seq)
 
     def follow(self, before: "Delivery") -> None:
-        """Ask anew for what an earlier one of this process has asked."""
+        """Reuse the deduplication ID of an earlier delivery of the same write in this process."""
         assert before.session is not None, "the earlier delivery must have been sent"
         self._go_on(before.session, before.seq)
 
@@ -117,24 +117,25 @@ class Delivery(Pending):
 
 
 class Deliveries(Operations):
-    """Carries out deliveries, as `Operations` does what a clerk is asked."""
+    """The request engine for deliveries."""
 
     def begin(self, delivery: Delivery) -> None:
-        """Send it, and go on until its future has the answer."""
+        """Send a delivery, and retry it until its future is resolved."""
         self.expect_open()
         self._track(delivery)
-        # Its owner may look later, or never: it has the number, and goes on in its next life.
+        # The owner may never read the result, because it can resume with the ID after a restart.
         delivery.future.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
         self._route(delivery)
 
     def withdraw(self, delivery: Delivery) -> None:
-        """Send it no more. Whoever waits for it hears `Withdrawn`."""
+        """Stop retrying a delivery, and fail its future with `Withdrawn`."""
         self._fail(delivery, Withdrawn())
 
     def settle(self, delivery: Delivery) -> None:
-        """What came of a write whose number was kept is durable: its group may forget the answer.
+        """Let the group discard a delivery's result, once the owner has persisted its outcome.
 
-        If it might before, a process that dies in between would ask in vain.
+        If the result were discarded earlier, a process that crashed in between could not recover
+        it.
         """
         if delivery.session is not None:
             delivery.session.release(delivery.seq)
@@ -167,7 +168,7 @@ class Deliveries(Operations):
         return True
 
     def _note(self, delivery: Delivery) -> None:
-        """Send it when its number is durable."""
+        """Persist the deduplication ID, and then send the delivery."""
         session = delivery.session
         assert delivery.note is not None and session is not None, (
             "the delivery needs a callback and a sequence number"
@@ -175,7 +176,7 @@ class Deliveries(Operations):
 
         def go_on(saved: "asyncio.Future[None]") -> None:
             if saved.cancelled() or saved.exception() is not None or delivery.future.done():
-                return  # the disk has failed, and the process ends; or it was closed
+                return  # The disk failed and the process is exiting, or the engine was closed.
             delivery.noted()
             self._route(delivery)
 
@@ -198,12 +199,14 @@ class Deliveries(Operations):
 
     def _refused(self, pending: Pending, message: str) -> None:
         if isinstance(pending, Delivery) and not pending.is_plain:
-            self._send_plain(pending)  # a 0.3.0 node cannot decode the command
+            self._send_plain(pending)  # A 0.3.0 node cannot decode the command.
         else:
             super()._refused(pending, message)
 
     def _send_plain(self, delivery: Delivery) -> None:
-        """Fall back for a group below level 5. The ID stays, so only one form is applied."""
+        """Fall back for a group below feature level 5. The same ID lets only one form be
+        applied.
+        """
         delivery.is_plain = True
         self._ask_again(delivery)
 
@@ -216,6 +219,6 @@ class Deliveries(Operations):
 
 
 def _state_in(answer: Answer) -> Base:
-    """Return the state of the key that an answer reports. A plain write's may lack the horizon."""
+    """Return the key's state from a response. That of a plain write may lack the horizon."""
     facts = answer.facts
     return Base(Version(facts[0]), facts[1] if len(facts) > 1 else 0)

@@ -1,7 +1,7 @@
-"""How lists, watches and snapshots ask groups: by whom, and whom next.
+"""Group and replica selection for listings, watches and snapshots.
 
-They are no operations of `operations.py`: each asks many groups at once, and goes on from where it
-stands with whoever answers.
+These do not go through the engine in `operations.py`. Each queries many groups at once, and resumes
+from its own position with any replica that responds.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -16,35 +16,37 @@ from shardkv.types import Answer, Code
 
 
 def _ignore_leader(gid: GroupId, leader: Address) -> None:
-    """The default of `Network.led_by`."""
+    """Do nothing. This is the default for `Network.led_by`."""
 
 
 class Network(NamedTuple):
-    """How they ask, and what they know of the cluster: all of it is the clerk's."""
+    """The client's transport and its knowledge of the cluster."""
 
     transport: Transport
     rng: Random
     view: Callable[[bool, bool], Awaitable[View | None]]
-    """The newest view that is known; None while there is none. Its arguments: whether to look for a
-    newer one first, and whether the list may be stale."""
+    """Returns the latest known view, or None if there is none yet.
+
+    Its arguments are whether to refresh the view first, and whether the read may be stale.
+    """
     members: Callable[[View, GroupId], Sequence[Address]]
     leader: Callable[[GroupId], Address | None]
     outage: Callable[[], str] = str
-    """Called whenever nobody gave a page: which nodes are missing, "" if that is not known."""
+    """Describes the unavailable nodes, or returns "". Called whenever no replica responded."""
     led_by: Callable[[GroupId, Address], None] = _ignore_leader
-    """Tells the clerk who leads a group, so that its next request does not go to a hung node."""
+    """Tells the client which node leads a group, so that its next request avoids a hung node."""
 
 
 class Route:
-    """Whom one list or one watch asks about a shard: which group, and which of its members.
+    """The routing state of one listing or watch: which group and member to ask about a shard.
 
     Args:
-        asks_leaders: Else any replica may answer.
+        asks_leaders: Whether to prefer leaders. If false, any replica may respond.
 
     Attributes:
-        number: Of the configuration by which it asks.
-        redirects: Where it asks about shards that their owners lack.
-        trouble: What went wrong last.
+        number: The number of the configuration used for routing.
+        redirects: The groups to ask about shards that their owners do not have yet.
+        trouble: A description of the latest failure.
     """
 
     def __init__(self, network: Network, *, asks_leaders: bool) -> None:
@@ -53,18 +55,21 @@ class Route:
         self.trouble = ""
         self._network = network
         self._asks_leaders = asks_leaders
-        self._leaders: dict[GroupId, Address] = {}  # that have said so, here
-        self._turns: dict[GroupId, int] = {}  # which member of a group is asked next
+        self._leaders: dict[GroupId, Address] = {}  # Leaders learned through this route.
+        self._turns: dict[GroupId, int] = {}  # Round-robin position in each group.
 
     def adopt(self, view: View) -> None:
-        """Ask by this view. In a new configuration the owners are asked first."""
+        """Route by this view. A new configuration clears the redirects."""
         if view.config.number != self.number:
             self.number = view.config.number
             self.redirects.clear()
 
     def members(self, view: View, gid: GroupId, shards: Sequence[ShardId]) -> Sequence[Address]:
-        """Those of the group that is to be asked about these shards. None: there is no such group,
-        or it is no more, and whoever named it is behind. Then the owners are asked again."""
+        """Return the members of the group to ask about these shards.
+
+        The result is empty if the group does not exist, or no longer does and was named by a
+        lagging group. The shards' redirects are then cleared, so that their owners are asked again.
+        """
         members = self._network.members(view, gid) if gid != NO_GROUP else ()
         if not members:
             self.trouble = f"no group serves shard {shards[0]}"
@@ -73,7 +78,7 @@ class Route:
         return members
 
     def member(self, gid: GroupId, members: Sequence[Address]) -> Address:
-        """Whom to ask now: the leader, while it is known and answers, else one after the other."""
+        """Return the leader if it is known and responsive, or else the next member in turn."""
         leader = self._leaders.get(gid)
         if leader is None and self._asks_leaders and gid not in self._turns:
             leader = self._network.leader(gid)
@@ -84,16 +89,15 @@ class Route:
         return members[self._turns[gid] % len(members)]
 
     def led_by(self, gid: GroupId, leader: Address) -> None:
-        """The group has said who leads it."""
+        """Record the leader of a group."""
         self._leaders[gid] = leader
 
     def turn(self, gid: GroupId) -> None:
-        """The next question goes to the next replica."""
+        """Advance to the group's next replica."""
         self._turns[gid] = self._turns.get(gid, 0) + 1
 
     def in_vain(self, gid: GroupId, to: Address, members: Sequence[Address]) -> bool:
-        """This member could not answer: the next question goes to another one. Returns whether all
-        of them have had their turn."""
+        """Advance past a member that failed, and return whether all members have been tried."""
         self._leaders.pop(gid, None)
         if gid not in self._turns and to in members:
             self._turns[gid] = members.index(to)
@@ -101,14 +105,13 @@ class Route:
         return self._turns[gid] % len(members) == 0
 
     def unheard(self, view: View, gid: GroupId, shards: Iterable[ShardId]) -> None:
-        """No member of the group answers: ask for its shards where the group was to get them from;
-        or, if that was asked, at the owner again."""
+        """Switch these shards between owner and previous owner because `gid` is unresponsive."""
         for shard in shards:
             if self._network.members(view, view.config.previous[shard]):
                 self.redirects.unheard(view.config, shard, gid)
 
     def elsewhere(self, view: View, gid: GroupId, shard: ShardId, answer: Answer) -> RetryAction:
-        """The group that was asked does not serve the shard now (`redirects.py`)."""
+        """Follow a response that says the group does not serve the shard (see `redirects.py`)."""
         self.trouble = f"group {gid} returned {answer.code.name} for shard {shard}"
         if answer.code is Code.NOT_READY:
             number, source = answer.facts

@@ -1,7 +1,8 @@
-"""A clerk's way to one group: frames of operations to its leader, wherever that is now.
+"""The client's link to a group's leader: batching, leader discovery and retries.
 
-Which replica leads is remembered from the last answer; a refusal names the leader, silence moves on
-to the next member, and every failure but a plain redirection costs a pause with full jitter.
+The link remembers the leader from the last response. It follows the leader hint in a rejection, and
+tries the next member after a timeout. Every failure except a plain redirect triggers a backoff with
+full jitter.
 """
 
 from collections.abc import Mapping, Sequence
@@ -32,44 +33,57 @@ from shardkv.protocol.kv import (
 from shardkv.types import Answer, Code, Row
 
 CALL_SECONDS: Final = 1.0
-"""How long one frame may be away; what it carried is then sent again, under the same numbers."""
+"""The initial timeout of a frame. Its operations are then resent with the same sequence numbers."""
 CALL_SECONDS_MAX: Final = 2.0
-"""Each silence in a row doubles the patience up to here: a group that is merely slow must not be
-given the same work again and again."""
+"""Each consecutive timeout doubles the timeout up to this limit.
+
+This avoids sending a group that is merely slow the same work repeatedly.
+"""
 READ_SECONDS_MAX: Final = 4.0
-"""Where a frame reads, up to here: its answer may be a large value. No longer, since whoever waits
-for what is lost does not notice that the group is back."""
+"""The timeout limit for a frame with reads, whose response may contain large values.
+
+It is no higher because a client that waits for a lost response does not notice that the group has
+recovered.
+"""
 SLOW_LINK_BYTES: Final = 64 * KIB
-"""Patience may grow by a second more for this many bytes of a frame: a link may be as slow."""
+"""The timeout limit grows by 1 second for this many bytes of a frame, to allow for slow links."""
 TRACE_BYTES: Final = 64
-"""A traceparent and its place, rounded up."""
+"""Size of a traceparent and its index in a frame, rounded up."""
 PAYLOAD_BYTES_MAX: Final = FRAME_BYTES_MAX - FRAME_HEAD_BYTES - TRACES_MAX * TRACE_BYTES
 PAYLOAD_BYTES_MIN: Final = 16 * KIB
-"""Bytes of operations in a frame, at most and when it is least. What was not answered may have been
-too much for the link: it is sent again in frames of half the size."""
-DISK_FULL_WAIT_SECONDS: Final = 3.0
-"""How long a write waits for the group to be led from a disk with room, before its caller is told.
+"""Bounds on the size of the operations in a frame.
+
+A frame that timed out may have been too large for the link, so it is resent in frames of half the
+size.
 """
+DISK_FULL_WAIT_SECONDS: Final = 3.0
+"""How long a write waits for leadership to move off a full disk before it fails."""
 FRAMES_MAX: Final = 8
-"""Frames of one clerk to one group that are in flight at once."""
+"""Maximum number of frames that one link has in flight."""
 CROWDED_FRAMES_MAX: Final = 2
-"""And where values are so large that a reply holds but a few: enough to keep both ends busy, and
-far from the bound on the bytes of one connection."""
+"""The limit on frames in flight when values are so large that a reply holds only a few.
+
+This keeps both ends busy while staying far below a connection's byte limit.
+"""
 FRAME_OPERATIONS: Final = 256
-"""Operations that a frame of this clerk carries at most. The node takes more; but frames that are
-answered one after the other keep client, leader and followers busy at the same time, where one
-large frame would keep them busy in turns."""
+"""Maximum number of operations that this client puts in a frame.
+
+Nodes accept more, but pipelined smaller frames keep the client, leader and followers busy at the
+same time, whereas one large frame would occupy them in turn.
+"""
 QUICK_RETRIES: Final = 16
 QUICK_RETRY_SECONDS: Final = 0.025
-"""The first retries after the leader is lost pause for at most this long, about 0.2 s in total.
+"""The first retries after the leader is lost wait at most this long each, about 0.2 s in total.
+
 A group replaces a dead leader process within that time (`raft/core/failover.py`), so exponential
-backoff from the start would cause most of the outage."""
-_ANSWERED: Final = Status.ANSWERED  # enum lookups are slow
+backoff from the start would cause most of the outage.
+"""
+_ANSWERED: Final = Status.ANSWERED  # Enum lookups are slow.
 _REDIRECTS_MAX: Final = 3
 _DEFINITE: Final = frozenset({"RESOURCE_EXHAUSTED", "UNAVAILABLE", "FAILED_PRECONDITION"})
-"""Refusals that come before anything is done. (INTERNAL does not.)"""
+"""Status codes that guarantee that the request had no effect. INTERNAL does not."""
 _SHOWN: Final = frozenset({Code.OK, *OF_AN_OPERATION, *OF_A_TRANSACTION})
-"""Answers that tell something of a key, if only why a write was refused."""
+"""Response codes that reveal a key's state, even if only through the reason for a rejection."""
 
 
 class Attempt(NamedTuple):
@@ -82,13 +96,13 @@ class Attempt(NamedTuple):
 
 
 class LeaderLink(Link[Pending]):
-    """Operations of one clerk on their way to one group's leader.
+    """Sends one client's operations to one group's leader.
 
-    Operations that met trouble on the way are sent again; a write has its number when it is put.
-    `TransactionLink` says what is different where these are transactions.
+    Operations that fail in transit are retried. A write must already have its sequence number when
+    it is passed to `put`. `TransactionLink` extends this class for transactions.
 
     Args:
-        contexts: Of each operation that is traced: its W3C `traceparent`. Empty as a rule.
+        contexts: The W3C `traceparent` of each traced operation. Usually empty.
     """
 
     def __init__(
@@ -103,19 +117,19 @@ class LeaderLink(Link[Pending]):
         self.method = KV
         self._contexts = contexts
         self._leader: Address | None = None
-        self._turn = 0  # whose turn it is while the leader is unknown
+        self._turn = 0  # Round-robin position while the leader is unknown.
         self._redirects = 0
         self._rng = rng
-        self._quick_retries = 0  # since the leader last responded
+        self._quick_retries = 0  # Counted since the leader last responded.
         self._patience = CALL_SECONDS
-        self._fit = FRAME_OPERATIONS  # operations of a frame whose values had room in one reply
+        self._fit = FRAME_OPERATIONS  # Operations per frame whose values fit in one reply.
         self._frames = 0
         self._room = PAYLOAD_BYTES_MAX
         self._held_back = 0  # The number of batches that wait for free disk space.
 
     @property
     def leader(self) -> Address | None:
-        """Who led at the last answer; None if that is not known."""
+        """The leader according to the last response, or None if it is unknown."""
         return self._leader
 
     def ready_leader(self) -> Address | None:
@@ -127,7 +141,7 @@ class LeaderLink(Link[Pending]):
         self._leader = leader
 
     def members_are(self, members: Sequence[Address], config_number: int) -> None:
-        """Where the group's members take clients' calls, by the newest configuration."""
+        """Update the client addresses of the group's members from the latest configuration."""
         self.config_number = config_number
         if tuple(members) != self._members:
             self._members = tuple(members)
@@ -136,7 +150,7 @@ class LeaderLink(Link[Pending]):
                 self._leader = None
         self._kick()
 
-    # When a frame leaves
+    # Batching
 
     def _flush(self) -> None:
         self._flushing = False
@@ -158,7 +172,7 @@ class LeaderLink(Link[Pending]):
         room = self._room
         while self._queue and len(batch) < self._fit:
             pending = self._queue[0]
-            if not pending.future.done():  # else given up while it waited
+            if not pending.future.done():  # Skip operations that were abandoned while queued.
                 if batch and pending.size > room:
                     break
                 room -= pending.size
@@ -174,11 +188,12 @@ class LeaderLink(Link[Pending]):
         # Subclasses extend `_exchange` only to account for batches that came from `_next_batch`.
         self._send(to, LeaderLink._exchange(self, to, batch))
 
-    # One frame
+    # Sending a frame
 
     async def _exchange(self, to: Address, batch: list[Pending]) -> None:
-        # One that ended since the frame was put together was not sent, and its caller may have been
-        # told so. Its number counts as acknowledged, too: a node refuses a frame that has it.
+        # Drop operations that finished after the batch was formed. The caller may have been told
+        # that they were not sent. Their sequence numbers also count as acknowledged, so a node
+        # would reject a frame that contains one.
         batch = [pending for pending in batch if not pending.future.done()]
         if not batch:
             return
@@ -198,7 +213,8 @@ class LeaderLink(Link[Pending]):
             body = await self._call(to, frame, batch, self.reply_timeout(batch, len(frame)))
             outcome = self.decode(batch, body)
         except (RpcError, BadFrame) as error:
-            outcome = error.with_traceback(None)  # a reference cycle would keep the frame alive
+            # A reference cycle would keep the stack frame alive.
+            outcome = error.with_traceback(None)
         finally:
             self._away -= len(batch)
             for pending in batch:
@@ -220,7 +236,7 @@ class LeaderLink(Link[Pending]):
         return min(self._patience, self._attempt_timeout_max(batch, frame_bytes))
 
     def decode(self, batch: Sequence[Pending], body: bytes) -> Reply:
-        """Return the reply to a batch. Raises BadFrame."""
+        """Decode the reply to a batch, or raise `BadFrame`."""
         reply = decode_reply(body, self._marked(batch) if _wants_marks(batch) else None)
         expected = len(batch) if reply.status is _ANSWERED else 0
         if len(reply.results) != expected:
@@ -228,7 +244,7 @@ class LeaderLink(Link[Pending]):
         return reply
 
     def note_marks(self, batch: Sequence[Pending], reply: Reply) -> None:
-        """Tell the read sessions which states their operations showed or made."""
+        """Update the read sessions with the states that their operations read or wrote."""
         if reply.epochs:
             self._note(batch, reply)
 
@@ -245,7 +261,7 @@ class LeaderLink(Link[Pending]):
             self.trouble = f"{to}: {outcome}"
             if not isinstance(outcome, Unreachable):
                 self._on_silence(batch, attempt.frame_bytes)
-                if attempt.seconds > CALL_SECONDS / 2:  # a slow node, not a dead process
+                if attempt.seconds > CALL_SECONDS / 2:  # A slow node, not a dead process.
                     self._quick_retries = QUICK_RETRIES
             self._again(batch)
             self._next_member(to)
@@ -259,7 +275,8 @@ class LeaderLink(Link[Pending]):
         """Handle a frame that may have been delivered and got no usable reply."""
         for pending in batch:
             pending.doubtful = True
-        if self._reads(batch) and self._patience > CALL_SECONDS:  # not the first in a row
+        # Not the first consecutive timeout.
+        if self._reads(batch) and self._patience > CALL_SECONDS:
             self._fit = max(1, len(batch) // 2)
         self._patience = min(self._patience * 2, self._attempt_timeout_max(batch, frame_bytes))
         self._room = max(PAYLOAD_BYTES_MIN, min(self._room, frame_bytes) // 2)
@@ -269,7 +286,7 @@ class LeaderLink(Link[Pending]):
         return seconds + frame_bytes / SLOW_LINK_BYTES
 
     def _reads(self, batch: Sequence[Pending]) -> bool:
-        """Whether the answer may be large."""
+        """Return whether the batch contains reads, whose response may be large."""
         return any(pending.op is None for pending in batch)
 
     async def _call(
@@ -299,7 +316,8 @@ class LeaderLink(Link[Pending]):
 
     def _on_results(self, to: Address, batch: list[Pending], reply: Reply) -> None:
         again: list[Pending] = []
-        later: list[Pending] = []  # the others of this group need not wait for room
+        # Retried separately, so that full disks do not delay other operations.
+        later: list[Pending] = []
         lost = busy = False
         crowded = 0
         self.note_marks(batch, reply)
@@ -341,7 +359,7 @@ class LeaderLink(Link[Pending]):
                 self._trouble = ""
 
     def _marked(self, batch: Sequence[Pending]) -> int:
-        """How many shards the reply to a frame tells the epochs of."""
+        """Return the number of shard epochs that the reply to this batch contains."""
         return len(batch)
 
     def _note(self, batch: Sequence[Pending], reply: Reply) -> None:
@@ -355,8 +373,11 @@ class LeaderLink(Link[Pending]):
         self._kick()
 
     def _note_room(self, operations: int, crowded: int) -> None:
-        """Of a frame so many operations had no room in its reply: ask for no more together than had
-        some, in a few frames at once, until there is room for all again."""
+        """Adapt the batch size after `crowded` of a frame's operations did not fit in its reply.
+
+        The link then requests only as many operations per frame as did fit, in a few concurrent
+        frames, and grows the size again as replies fit.
+        """
         if crowded:
             self._fit = max(1, operations - crowded)
         elif operations >= self._fit:
@@ -376,7 +397,7 @@ class LeaderLink(Link[Pending]):
             return
         self.trouble = f"{to}: {refusal}"
         if refusal.code not in _DEFINITE:
-            for pending in batch:  # its handler failed, perhaps after it had proposed
+            for pending in batch:  # The handler failed, possibly after proposing the writes.
                 pending.doubtful = True
         self._again(batch)
         if refusal.code == "RESOURCE_EXHAUSTED":
@@ -384,7 +405,7 @@ class LeaderLink(Link[Pending]):
         else:
             self._next_member(to)
 
-    # Where to ask next, and when
+    # Leader discovery and backoff
 
     def _redirect(self, to: Address, leader: Leader | None) -> None:
         hint = Address(leader.address) if leader is not None and leader.address else None
@@ -394,7 +415,7 @@ class LeaderLink(Link[Pending]):
         if self._leader in (None, to):
             self._leader = hint
         self._redirects += 1
-        if self._redirects > _REDIRECTS_MAX:  # two that each name the other
+        if self._redirects > _REDIRECTS_MAX:  # Two members may each name the other as leader.
             self._redirects = 0
             self._wait()
 
@@ -404,7 +425,8 @@ class LeaderLink(Link[Pending]):
             self._leader is None and members and members[self._turn % len(members)] == failed
         ):
             self._leader = None
-            self._turn += 1  # also after a leader failed: who named it may know no better
+            # Also after a leader failed, since the member that named it may be stale.
+            self._turn += 1
             if members and self._turn % len(members) == 0:
                 self._report_failed_round()
         if self._quick_retries == QUICK_RETRIES:
@@ -422,11 +444,11 @@ def _wants_marks(batch: Sequence[Pending]) -> bool:
 
 
 def traced(batch: Sequence[Pending], contexts: Mapping[Pending, str]) -> Sequence[tuple[int, str]]:
-    """Which operations of a frame are traced, by their place."""
+    """Return the index and traceparent of each traced operation in a batch."""
     found = [(at, parent) for at, each in enumerate(batch) if (parent := contexts.get(each))]
     return found[:TRACES_MAX]
 
 
 def reveals_state(result: Result) -> bool:
-    """Whether an answer shows something of the state that it was given from."""
+    """Return whether a result reveals anything about the state that produced it."""
     return isinstance(result, Row) or (isinstance(result, Answer) and result.code in _SHOWN)

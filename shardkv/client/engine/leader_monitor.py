@@ -1,13 +1,14 @@
-"""Interrupt long polls that wait at a node which hangs and no longer leads its group.
+"""Failover for long polls: interrupt those that wait at a hung node that is no longer the leader.
 
-A hung node closes no connection, so a long poll cannot tell it from a leader with nothing to
-report. The monitor pings every node that has open polls and has been silent for a second. This
-costs one call per second and node, however many polls and groups there are.
+A hung node closes no connection, so a long poll cannot distinguish it from a leader with nothing to
+report. The monitor pings every node that has open polls and has not responded for 1 second. This
+costs one call per second per node, however many polls and groups there are.
 
-While a ping is unanswered, the monitor asks the other members of each group who leads it. Silence
-alone never interrupts a poll, because a large response on a slow link delays the ping too.
+While a ping is unanswered, the monitor asks the other members of each group for its leader. An
+unanswered ping alone never interrupts a poll, because a large response on a slow link delays the
+ping too.
 
-Pings and probes are ordinary change-feed requests that return immediately, so older nodes answer
+Pings and probes are ordinary change feed requests that return immediately, so older nodes support
 them, and they need no permission beyond the poll's own.
 """
 
@@ -103,7 +104,7 @@ class LeaderMonitor:
         """Call a group's leader.
 
         Raises:
-            LeaderMoved: `to` is silent, and the group has another leader or other members.
+            LeaderMoved: `to` is unresponsive, and the group has another leader or other members.
             RpcError: The call failed.
         """
         if len(target.members) < 2:
@@ -175,7 +176,7 @@ class LeaderMonitor:
             self._interrupt(node, target.gid, None)
 
     async def _probe(self, node: _Node, target: Target, member: Address) -> bool:
-        """Ask a member who leads the group. Return False if it is evidently not a member now."""
+        """Ask a member for the group's leader. Return False if it is evidently not a member."""
         try:
             body = await self._transport.call(
                 member, CHANGE_FEED, target.probe(), timeout=PROBE_TIMEOUT_SECONDS

@@ -1,10 +1,12 @@
-"""What a clerk's two ways to a group have in common: operations wait, and leave in frames.
+"""The base class of a client's links to a group: queues operations and batches them into frames.
 
-What gathers while a frame is on its way is the next one. Another leaves beside it only when as many
-operations wait as are away, or when the answer is late, so that a slow one holds up nobody. Without
-that a clerk of several groups would send ever smaller frames: what one group answers goes on to all
-of them, and each frame costs its group as much as some twenty operations.
-Whom a frame goes to, and what an answer means, is for `leader_link` and `replica_link` to say.
+Operations that arrive while a frame is in flight form the next frame. A second frame is pipelined
+only if at least as many operations are queued as are in flight, or if the response is late, so that
+a slow frame does not block the queue. Without this rule, a client of several groups would send ever
+smaller frames, because the callers that one group answers spread their next requests over all
+groups. A frame costs its group as much as about 20 operations.
+
+`leader_link` and `replica_link` choose the destination of a frame and interpret its response.
 """
 
 import asyncio
@@ -22,17 +24,21 @@ from shardkv.protocol.kv import Result
 from shardkv.util.backoff import Backoff
 
 EAGER_OPERATIONS: Final = 64
-"""With this many waiting, and as many as are away, a frame leaves beside others ..."""
+"""A frame is pipelined when this many operations are queued, and as many as are in flight."""
 LINGER_SECONDS: Final = 0.005
 LATE_SECONDS_MAX: Final = 0.1
-"""... and so does whatever waits once the last frame left twice as long ago as an answer took last,
-within these bounds."""
+"""Bounds on the delay after which a frame is pipelined regardless of its size.
+
+The delay is twice the latency of the last response, measured from when the last frame was sent.
+"""
 ROUNDING_SECONDS: Final = 0.001
-"""How early a timer may ring, since uvloop counts in milliseconds. That counts as in time: set for
-the rest it would ring at once, again and again."""
+"""How early a timer may fire, because uvloop has millisecond resolution.
+
+Such a timer counts as on time. Rescheduling it for the remainder would cause a busy loop.
+"""
 FRAME_HEAD_BYTES: Final = 64
 QUEUED_MIN: Final = 1_024
-"""While no more than this wait, those that have ended are left among them."""
+"""Finished operations are purged from the queue only when it is longer than this."""
 TROUBLE_SECONDS: Final = 10.0
 """How long a failure is quoted in timeout errors, unless a successful reply clears it earlier."""
 
@@ -40,25 +46,27 @@ P = TypeVar("P", bound=Pending)
 
 
 class Router(NamedTuple):
-    """Where the links of a clerk bring its operations back to: calls of its `Operations`."""
+    """The callbacks through which links return operations to their `Operations` engine."""
 
     answered: Callable[[GroupId, Pending, Result], None]
-    """The group gave this result."""
+    """Called with the group's result."""
     failed: Callable[[Pending, ShardKVError], None]
-    """The operation cannot succeed."""
+    """Called when the operation cannot succeed."""
     refused: Callable[[Pending, str], None]
-    """A server would not read the operation's frame, and said why."""
+    """Called with the reason when a server rejected the operation's frame as invalid."""
     rerouted: Callable[[GroupId, Pending], bool]
-    """Whether the operation went on to another group, to which it belongs by now; else it stays."""
+    """Reroutes the operation if it now belongs to another group, and returns whether it did."""
     denied: Callable[[Pending, NotAllowed], None]
-    """This client has no right to the operation, by whatever replica."""
+    """Called when the client lacks permission for the operation, which no replica would grant."""
     in_vain: Callable[[GroupId, bool], None]
-    """Every member of the group was asked in vain: the members may have changed. Told whether any
-    of them said something."""
+    """Called after every member has failed, because the membership may have changed.
+
+    The second argument is whether any member responded.
+    """
 
 
 class Link(Generic[P]):
-    """Operations of one clerk on their way to one group."""
+    """A queue of one client's operations for one group."""
 
     def __init__(
         self,
@@ -68,29 +76,30 @@ class Link(Generic[P]):
         router: Router,
     ) -> None:
         self.gid = gid
-        self.config_number = 0  # the number that this clerk routes by
+        self.config_number = 0  # The configuration that the client routes by.
         self._trouble = ""
         self._trouble_at = 0.0
         self._transport = transport
         self._router = router
-        self._answered = router.answered  # of all of them the one that each operation needs
+        self._answered = router.answered  # Cached, because every operation calls it.
         self._loop = asyncio.get_running_loop()
         self._backoff = Backoff(rng)
         self._members: tuple[Address, ...] = ()
-        self._heard = False  # whether a member said anything since a round failed last
+        self._heard = False  # Whether any member has responded since the last failed round.
         self._queue: deque[P] = deque()
-        self._queued_max = QUEUED_MIN  # with more, those that have ended are let go
+        self._queued_max = QUEUED_MIN  # Queue length at which finished operations are purged.
         self._flushing = False
         self._last_sent = 0.0
-        self._away = 0  # operations in frames
-        self._late_seconds = LINGER_SECONDS  # after which an answer holds up nobody any more
+        self._away = 0  # Number of operations in flight.
+        # Delay after which a response no longer blocks the queue.
+        self._late_seconds = LINGER_SECONDS
         self._linger: asyncio.TimerHandle | None = None
         self._pause: asyncio.TimerHandle | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     @property
     def trouble(self) -> str:
-        """The latest failure, for the error of an operation that times out; "" if it is old."""
+        """The latest failure, for timeout errors, or "" if there is no recent one."""
         return self._trouble if self._loop.time() - self._trouble_at < TROUBLE_SECONDS else ""
 
     @trouble.setter
@@ -99,23 +108,24 @@ class Link(Generic[P]):
         self._trouble_at = self._loop.time()
 
     def put(self, pending: P) -> None:
-        """Send the operation soon."""
+        """Queue an operation for sending."""
         self._queue.append(pending)
         if len(self._queue) > self._queued_max:
-            # A frame takes as many as fit: behind a few that are patient the others would stay.
+            # Frames take only from the head, so a few long-lived operations there would keep
+            # finished ones in the queue.
             self._queue = deque([each for each in self._queue if not each.future.done()])
             self._queued_max = 2 * len(self._queue) + QUEUED_MIN
         if not self._flushing:
             self._kick()
 
     def take_back(self) -> list[P]:
-        """Every operation that waits here and is not in flight, in order."""
+        """Remove and return all queued operations that are not in flight, in order."""
         waiting = list(self._queue)
         self._queue.clear()
         return waiting
 
     def close(self) -> list["asyncio.Task[None]"]:
-        """Send nothing more; returns the cancelled tasks to wait for."""
+        """Stop sending, and return the cancelled tasks for the caller to await."""
         self._members = ()
         for timer in (self._linger, self._pause):
             if timer is not None:
@@ -126,25 +136,24 @@ class Link(Generic[P]):
             task.cancel()
         return tasks
 
-    # When a frame leaves
+    # Batching
 
     def _flush(self) -> None:
-        """Send what may leave now; begin with `_flushing = False`."""
+        """Send the frames that are due. Implementations must first set `_flushing` to False."""
         raise NotImplementedError
 
     def _frame_ended(self, to: Address) -> None:
-        """A frame to this member is over, however."""
+        """Account for the end of a frame to this member, whatever its outcome."""
         raise NotImplementedError
 
     def _kick(self) -> None:
-        """Look once at the end of this loop turn: what the turn brings leaves together."""
+        """Schedule one flush after this event loop iteration, to batch all of its operations."""
         if not self._flushing and self._queue:
             self._flushing = True
             self._loop.call_soon(self._flush)
 
     def _may_pipeline(self) -> bool:
-        """Whether a frame may leave beside one that is away; if not, it is looked at again when it
-        may."""
+        """Return whether a frame may be pipelined now. If not, schedule another check."""
         many = max(EAGER_OPERATIONS, self._away)
         return len(self._queue) >= many or self._is_due(self._late_seconds)
 
@@ -152,7 +161,7 @@ class Link(Generic[P]):
         self._late_seconds = min(max(LINGER_SECONDS, 2 * seconds), LATE_SECONDS_MAX)
 
     def _is_due(self, seconds: float) -> bool:
-        """Whether the last frame left so long ago; if not, it is looked at again then."""
+        """Return whether `seconds` have passed since the last frame. If not, schedule a check."""
         due = self._last_sent + seconds
         if self._loop.time() > due - ROUNDING_SECONDS:
             return True
@@ -176,7 +185,7 @@ class Link(Generic[P]):
         if task.cancelled():
             return  # The link or the event loop is closing, so a new task would never run.
         if (error := task.exception()) is not None:
-            raise error  # a mistake of ours: let the loop's handler report it
+            raise error  # This is a bug, so let the loop's exception handler report it.
         if self._queue:
             # Callers that this frame has just answered may come back through a socket, as HTTP
             # clients do. One more loop iteration lets those that are already back join the next
@@ -184,10 +193,10 @@ class Link(Generic[P]):
             # number of replication rounds.
             self._loop.call_soon(self._kick)
 
-    # What was not answered
+    # Retries
 
     def _again(self, batch: Sequence[P]) -> None:
-        """Before all that waits; it leaves when this frame is over, or the pause."""
+        """Requeue operations at the front, to be sent after this frame or the backoff ends."""
         stay = [p for p in batch if not p.future.done() and not self._router.rerouted(self.gid, p)]
         self._queue.extendleft(reversed(stay))
 
@@ -196,10 +205,10 @@ class Link(Generic[P]):
         raise NotImplementedError
 
     def _isolate(self, to: Address, batch: list[P], reason: str) -> None:
-        """Handle a frame that was refused as invalid, so that only the invalid operations fail.
+        """Handle a frame that was rejected as invalid, so that only the invalid operations fail.
 
-        The refusal does not say which operation caused it, so the halves are sent separately until
-        that operation is alone. This is safe because nothing of a refused frame was done, and each
+        The rejection does not say which operation caused it, so the halves are sent separately
+        until that operation is alone. This is safe because a rejected frame has no effect, and each
         write keeps its sequence number.
         """
         if len(batch) == 1:
@@ -210,12 +219,12 @@ class Link(Generic[P]):
         self._send_apart(to, batch[middle:])
 
     def _report_failed_round(self) -> None:
-        """Every member was asked in vain."""
+        """Notify the engine that every member has been tried without success."""
         heard, self._heard = self._heard, False
         self._router.in_vain(self.gid, heard)
 
     def _wait(self, least: float = 0.0) -> None:
-        """Send nothing for a while."""
+        """Back off for `least` seconds plus the next backoff delay."""
         self._pause_for(least + self._backoff.next())
 
     def _pause_for(self, seconds: float) -> None:

@@ -1,10 +1,12 @@
-"""One operation of a clerk from its call to its answer, and the number under which a write travels.
+"""Pending operations, their deadlines, and the sessions that deduplicate writes.
 
-A session belongs to one shard and is opened there by a logged command. A write keeps its number
-(session, sequence) through every repetition, whoever answers it, until its answer is certain: that
-is what makes repeating it safe (RIFL, SOSP'15). The shard takes a sequence only while it is less
-than a window above the lowest one that the clerk still waits for; more writes in flight than that
-take more sessions, and past `SESSIONS_A_SHARD_MAX` of those they wait their turn.
+A session belongs to one shard and is opened there by a logged command. A write keeps its
+deduplication ID (session and sequence number) across all retries, to any node, until its outcome is
+certain. This is what makes retries safe (RIFL, SOSP'15).
+
+The shard accepts a sequence number only within a window above the session's *floor*, the lowest
+number that the client still waits for. More concurrent writes need more sessions, and beyond
+`SESSIONS_A_SHARD_MAX` sessions they are queued.
 """
 
 import asyncio
@@ -23,13 +25,13 @@ from shardkv.routing import Routing
 from shardkv.types import Answer, SessionId, Version
 
 NO_SHARD: Final = ShardId(-1)
-"""Before the first configuration is known: only that says how many shards there are."""
+"""The shard of an operation until the first configuration provides the number of shards."""
 
 TICK_SECONDS: Final = 0.05
 
 
 class Pending:
-    """An operation that has no certain answer yet. It has a future, and no task of its own."""
+    """An operation whose outcome is not certain yet. It has a future, but no task of its own."""
 
     __slots__ = (
         "doubtful",
@@ -61,41 +63,41 @@ class Pending:
         once: IdempotencyKey | None = None,
     ) -> None:
         self.future = future
-        self.key = key  # None: a session is opened
-        self.op = op  # None: it is no write
+        self.key = key  # None for an operation that opens a session.
+        self.op = op  # None if this is not a write.
         self.value = value
         self.if_version = if_version
         self.once = once
         self.size = OPERATION_OVERHEAD_BYTES + (len(key) if key else 0) + len(value)
         self.shard = NO_SHARD
-        # A write keeps these two through every repetition: so it is done once.
+        # A write keeps these two across all retries, so it is applied at most once.
         self.session: Session | None = None
         self.seq = 0
-        self.marks: ReadSession | None = None  # what is told which state was shown
-        self.sent = 0  # frames that carried it
-        self.in_flight = False  # whether one of them is on its way
-        # Whether one of them may have brought it into a log, and no answer has said what came of it
+        self.marks: ReadSession | None = None  # The read session to update with the result.
+        self.sent = 0  # Number of frames that have carried it.
+        self.in_flight = False  # Whether one of those frames is in flight.
+        # Whether an attempt may have reached a log without the client learning its outcome.
         self.doubtful = False
-        self.no_room_since = 0.0  # when a full disk refused it first; 0: none did
-        self.locks_met = 0  # how often a transaction had locked its key
-        self.tick = 0  # of `Deadlines`, at which it ends
+        self.no_room_since = 0.0  # When a full disk first rejected it, or 0.
+        self.locks_met = 0  # How often it found its key locked by a transaction.
+        self.tick = 0  # The `Deadlines` tick at which it times out.
 
     @property
     def unknown(self) -> bool:
-        """Whether it may have been done, or may yet be."""
+        """Whether this is a write that may have been applied, or may still be."""
         return self.op is not None and (self.doubtful or self.in_flight)
 
     def place(self, routing: Routing) -> ShardId:
-        """The shard of its key, or of its keys; raises NotOneShard if they lie in several."""
+        """Return the shard of the operation's keys. Raise `NotOneShard` if they span several."""
         assert self.key is not None, "an operation without a key must already have a shard"
         return routing(self.key)
 
     def outcome(self, answer: Answer) -> Any:
-        """Return the key's new version; for a delete, that of its tombstone if it left one."""
+        """Return the key's new version or, for a delete, that of its tombstone if it left one."""
         return Version(answer.facts[-1] if answer.facts else 0)
 
     def wire(self) -> Get | bytes:
-        """What travels. A write goes with the floor that its session has at this moment."""
+        """Return the wire form of the operation. A write carries its session's current floor."""
         if self.op is not None:
             assert self.session is not None and self.key is not None, (
                 "a write must have a sequence number"
@@ -113,12 +115,12 @@ class Pending:
                 self.once,
             )
         if self.key is not None:
-            return tuple.__new__(Get, (self.key,))  # half the cost of the constructor
+            return tuple.__new__(Get, (self.key,))  # Half the cost of the constructor.
         return encode(OpenSession(self.shard))
 
 
 class BatchPending(Pending):
-    """Writes that are done together or not at all. `key` and `op` are those of the first one."""
+    """An atomic batch of writes. `key` and `op` are those of the first write."""
 
     __slots__ = ("writes",)
 
@@ -154,16 +156,17 @@ class BatchPending(Pending):
 
 
 class Deadlines:
-    """When operations must end, kept in ticks of 50 ms.
+    """Operation deadlines, bucketed into ticks of 50 ms.
 
-    To add or discard one costs two look-ups. A timer for each would cost more than all else that a
-    clerk does with an operation. An operation ends at most a tick late, and never early.
+    Adding or discarding one costs two dict lookups. A timer per operation would cost more than all
+    the other work that the client does for it. An operation times out at most one tick late, and
+    never early.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, expired: Callable[[Pending], None]) -> None:
         self._loop = loop
         self._expired = expired
-        self._ticks: dict[int, dict[Pending, None]] = {}  # operations in the order of their calls
+        self._ticks: dict[int, dict[Pending, None]] = {}  # Each bucket is in call order.
         self._timer: asyncio.TimerHandle | None = None
         self._timer_tick = 0
 
@@ -181,7 +184,7 @@ class Deadlines:
         due = self._ticks.get(pending.tick)
         if due is not None:
             due.pop(pending, None)
-            if not due:  # empty ones would gather: an hour has 72,000
+            if not due:  # Empty buckets would accumulate: an hour has 72,000 ticks.
                 del self._ticks[pending.tick]
 
     def close(self) -> None:
@@ -206,12 +209,12 @@ class Deadlines:
 
 
 class Session:
-    """Gives out sequences, and knows which of them have no certain answer yet.
+    """Allocates sequence numbers, and tracks those whose outcome is not certain yet.
 
     Attributes:
-        floor: The lowest sequence that the clerk still waits for; the next one if it waits for
-            none.
-        used: When the last sequence was given out, in loop seconds.
+        floor: The lowest sequence number that the client still waits for, or the next number if
+            there is none.
+        used: When the last number was allocated, in loop time.
     """
 
     __slots__ = ("_next", "_outstanding", "_window", "floor", "number", "used")
@@ -220,18 +223,18 @@ class Session:
         self.number = number
         self.used = now
         self.floor = 1
-        self._outstanding: dict[int, None] = {}  # ascending: given out in order
+        # Ascending, because numbers are allocated in order.
+        self._outstanding: dict[int, None] = {}
         self._next = 1
         self._window = window
 
     @property
     def idle(self) -> bool:
-        """Whether the clerk waits for none of its sequences."""
+        """Whether no sequence number is outstanding."""
         return not self._outstanding
 
     def take(self, now: float) -> int | None:
-        """A sequence for one more write. None if the shard would refuse it, as too
-        far above the floor."""
+        """Allocate a sequence number, or return None if it would be outside the shard's window."""
         seq = self._next
         if seq >= self.floor + self._window:
             return None
@@ -241,24 +244,26 @@ class Session:
         return seq
 
     def release(self, seq: int) -> None:
-        """The write is answered, or given up: the shard may forget its answer."""
+        """Acknowledge a completed or abandoned write, so that the shard may discard its result."""
         self._outstanding.pop(seq, None)
         if seq == self.floor:
             self.floor = next(iter(self._outstanding), self._next)
 
 
 SESSIONS_A_SHARD_MAX: Final = 16
-"""Sessions that one clerk keeps in one shard: 1,024 writes in flight there."""
+"""Maximum number of sessions per client and shard, which allows 1,024 writes in flight."""
 IDLE_SECONDS_MAX: Final = 600.0
-"""A session unused for so long may have been forgotten by its shard, so another one is opened.
-A shard waits three times as long, unless it has few sessions left: then a write may meet one that
-expired, and goes under another number (`Operations._session_expired`)."""
+"""A session that has been idle for this long is replaced, because the shard may have dropped it.
+
+A shard waits three times as long unless it is short of sessions. In that case a write may find its
+session expired, and is resent with a new ID (`Operations._session_expired`).
+"""
 LOAN_SECONDS_MAX: Final = 30.0
 """A session that a thread has not returned after this long counts as lost to an interrupt."""
 
 
 class ShardSessions:
-    """This clerk's sessions in one shard, and the writes that wait for a number.
+    """This client's sessions in one shard, and the writes that wait for a sequence number.
 
     One session may be lent to threads that make blocking calls, so that they need no sessions of
     their own. Invariant: a session is in `_sessions`, where only the event loop uses it, or in
@@ -279,15 +284,15 @@ class ShardSessions:
     def __init__(self, window: int = SESSION_WINDOW) -> None:
         self._sessions: list[Session] = []
         self._spare: list[Session] = []
-        self._lent: Session | None = None  # spare, or held by a thread
+        self._lent: Session | None = None  # Either spare or held by a thread.
         self._window = window
         self.waiting: deque[Pending] = deque()
-        self._ended = 0  # writes that ended while they waited, since those were last taken out
-        self.opening: Pending | None = None  # an OpenSession of ours that is on its way
-        self.trouble = ""  # why the shard opens none, for the error of a write that waits in vain
+        self._ended = 0  # Waiting writes that have finished since the last purge.
+        self.opening: Pending | None = None  # The OpenSession request in flight, if any.
+        self.trouble = ""  # Why the shard cannot open a session, for timeout errors.
 
     def number(self, write: Pending, now: float) -> bool:
-        """Give the write its session and sequence, for good; False if none has room."""
+        """Assign a session and sequence number to a write. Return False if all are full."""
         for session in self._sessions:
             if now - session.used > IDLE_SECONDS_MAX and session.idle:
                 self._sessions.remove(session)
@@ -315,26 +320,27 @@ class ShardSessions:
                 return
 
     def borrow(self, write: Pending, now: float) -> bool:
-        """Number a write in the spare session, which the caller then holds. For any thread.
+        """Number a write in the spare session, which the caller then holds. Thread-safe.
 
-        Writes that wait in the engine come first: they may need this session if the shard is full.
+        Writes that wait in the engine have priority, because they may need this session if the
+        shard is at its session limit.
         """
         if self.waiting or (session := self._pop_spare()) is None:
             return False
         if now - session.used > IDLE_SECONDS_MAX:
-            return False  # the shard may have forgotten it
+            return False  # The shard may have dropped it.
         seq = session.take(now)
         assert seq is not None, "a spare session is idle"
         write.session, write.seq = session, seq
         return True
 
     def give_back(self, session: Session, seq: int) -> None:
-        """Return a borrowed session whose write was answered or given up. For any thread."""
+        """Return a borrowed session whose write was completed or abandoned. Thread-safe."""
         session.release(seq)
         self._spare.append(session)
 
     def take_back(self, session: Session) -> None:
-        """End the loan of a session that the caller holds: the event loop uses it from now on."""
+        """End the loan of a session that the caller holds, and return it to the event loop."""
         if session is self._lent:
             self._lent = None
         self._sessions.append(session)
@@ -347,24 +353,26 @@ class ShardSessions:
 
     @property
     def wants_another(self) -> bool:
-        """Whether to open one more session for the writes that wait."""
+        """Whether to open another session for the waiting writes."""
         return bool(
             self.waiting and self.opening is None and len(self._sessions) < SESSIONS_A_SHARD_MAX
         )
 
     def given_up(self) -> None:
-        """A write that waited for a number has ended: a session that none waits for is not asked
-        for any more. Each time that it is asked for costs the shard's group an entry and a row;
-        clerks that go on with it when their callers have long gone keep a group down that had too
-        much to do for a moment."""
+        """Handle the end of a write that was waiting for a sequence number.
+
+        The client stops requesting a session that no write waits for. Each request costs the group
+        a log entry and a row, so retrying after the callers have left would keep a briefly
+        overloaded group from recovering.
+        """
         self._ended += 1
-        if self._ended > len(self.waiting) // 2:  # so each is looked at a few times at most
+        if self._ended > len(self.waiting) // 2:  # This keeps the amortized cost constant.
             self.waiting = deque(write for write in self.waiting if not write.future.done())
             self._ended = 0
         self.stop_opening()
 
     def stop_opening(self) -> None:
-        """Stop asking for another session if no write waits for it."""
+        """Cancel the request for another session if no write waits for it."""
         if not self.waiting and self.opening is not None:
             self.opening.future.cancel()
             self.opening = None
@@ -374,10 +382,10 @@ class ShardSessions:
         self._sessions.append(Session(number, now, self._window))
 
     def forget(self, session: Session) -> None:
-        """The shard does not know the session any more."""
+        """Remove a session that the shard has dropped."""
         if session in self._sessions:
             self._sessions.remove(session)
 
     def forget_number(self, number: SessionId) -> None:
-        """The same, of the session with this number."""
+        """Remove the session with this ID, which the shard has dropped."""
         self._sessions = [session for session in self._sessions if session.number != number]

@@ -1,31 +1,32 @@
-"""The operations of a clerk: it finds the group of each key and asks until it knows.
+"""The request engine: routes each operation to its group and retries until the outcome is known.
 
-Each operation ends in one of three ways, within its deadline and a tick: with its answer; with an
-error that is *definite* (it was not done); or, for a write that left and whose answer never came,
-with `OutcomeUnknown`. A write keeps its session and sequence through every repetition, so it is
-done at most once however often it travels; one given up counts as acknowledged, and may still be
-done by a frame that is on its way.
+Every operation finishes within one tick of its deadline, in one of three ways: with a result; with
+a *definite* error, meaning that it was not applied; or with `OutcomeUnknown`, for a write that was
+sent but never answered. A write keeps its session and sequence number across retries, so it is
+applied at most once. An abandoned write counts as acknowledged, and may still be applied by a frame
+in flight.
 
-Operations in flight at the same time have no order among them. The next one of a caller that
-awaits each answer comes after it.
+Concurrent operations are not ordered. An operation that starts after another has returned is
+ordered after it.
 
-The path of one operation: `put()` makes a future and a `Pending` -> its shard's session numbers
-it (opened by the first write) -> its group's link frames it with all that wait -> the result
-resolves the future. There is no task an operation; a frame has one.
+**Request path.** `put()` creates a future and a `Pending`. The shard's session, which the first
+write opens, assigns a sequence number. The group's link batches the operation into a frame, and the
+result resolves the future. There is one task per frame, not per operation.
 
-What an answer says of a write decides whether it may go under another number. An answer that names
-the group, the node or the load as the reason touched neither rows nor session. After `UNKNOWN`, or
-silence, the write may have been done: only the same number may be sent again. `SESSION_EXPIRED`
-means *not done* to a write that was sent once, and *unknown* to one that was sent before.
+**Deduplication.** The response determines whether a write may get a new sequence number. A
+rejection because of the group, the node or the load changed neither the data nor the session. After
+`UNKNOWN` or a timeout, the write may have been applied, so it may be resent only with the same
+number. `SESSION_EXPIRED` means *not applied* if all earlier attempts were answered, and *unknown*
+otherwise.
 
-An operation whose shard its group does not serve goes on to the group that is named instead
-(`redirects.py`), or waits here, per shard: for a newer configuration if the group knows one, else
-with full jitter.
+**Redirects.** If a group does not serve an operation's shard, the operation follows the redirect
+(`redirects.py`) or is parked with others of its shard. It then waits for a newer configuration if
+the group knows of one, and otherwise for a backoff with full jitter.
 
-An operation may also meet a key that a transaction has locked, for some milliseconds as a rule. The
-group says so and has done nothing. Each such operation is asked again by itself: at once, and then
-after pauses that double. So it holds up no others of its shard, and a lock that is gone soon costs
-next to nothing.
+**Locked keys.** A transaction may have locked the key, usually for a few milliseconds. The group
+reports this without applying the operation. Each such operation is retried individually, first
+immediately and then with exponential backoff. It therefore does not delay others in its shard, and
+a short-lived lock costs almost nothing.
 """
 
 import asyncio
@@ -71,22 +72,22 @@ from shardkv.util import forks
 from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.operations")
-_OK: Final = Code.OK  # to look it up in the enum takes 60 ns, and every answer is asked
+_OK: Final = Code.OK  # An enum lookup takes 60 ns, and this one is needed for every response.
 
 TIMEOUT_SECONDS: Final = 10.0
-"""An operation's deadline where its caller names none."""
+"""The default timeout of an operation."""
 TIMEOUT_SECONDS_MAX: Final = 3600.0
 PARKED_MIN: Final = 64
-"""While no more than this wait for a shard, those that have ended are left among them."""
+"""Finished operations are purged from a shard's parked queue only when it is longer than this."""
 LOCKED_SECONDS_MIN: Final = 0.001
 LOCKED_SECONDS_MAX: Final = 0.05
-"""Bounds of the pauses between two looks at a key that a transaction has locked."""
+"""Bounds of the backoff for a key that a transaction has locked."""
 
 Kind = TypeVar("Kind", bound="Operations")
 
 
 class _Parked:
-    """Operations of one shard that its group would not take, until the shard is tried again."""
+    """The operations of one shard that its group rejected, and that wait for a retry."""
 
     __slots__ = ("backoff", "operations", "timer")
 
@@ -98,24 +99,26 @@ class _Parked:
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class Operations:
-    """Carries out what a `Clerk` is asked, on the running loop.
+    """The request engine of a `Clerk`. It runs on the current event loop.
 
     Args:
-        transport: Carries the frames; stays its owner's to close.
-        controller: Where configurations come from.
-        rng: Chance for jitter.
-        routing: Key to shard; None: the store's own, for as many shards as the configuration has.
-        timeout: Seconds that an operation may take where its caller names none.
-        cluster: The cluster's id; it goes into the tokens of sessions.
-        nodes: Who may be asked for the configuration that it knows, when the controller does not
-            answer and a stale read waits; and how it is, when no answer comes. None: nobody.
-        tracer: Records a span for each operation; None: nothing is traced.
+        transport: Sends the frames. The caller remains responsible for closing it.
+        controller: The source of configurations.
+        rng: The RNG for jitter.
+        routing: Maps keys to shards. If None, the default routing is used with the configuration's
+            number of shards.
+        timeout: The default timeout for operations, in seconds.
+        cluster: The cluster ID, which is included in session tokens.
+        nodes: Returns the known node addresses, or None if there are none. The nodes are asked for
+            their configuration if a stale read waits for an unresponsive controller, and for their
+            status to diagnose timeouts.
+        tracer: Records a span for each operation, or None to disable tracing.
         shared: The state of the client that this engine joins (see `sibling_engine`). It replaces
             `controller`, `routing`, `nodes` and `tracer`.
 
     Attributes:
-        shared: What all engines of this client share.
-        network: How lists, watches and snapshots ask groups, and what is known of these.
+        shared: The state that all engines of this client share.
+        network: The transport and cluster knowledge for listings, watches and snapshots.
     """
 
     def __init__(
@@ -166,11 +169,14 @@ class Operations:
         self._parked: dict[ShardId, _Parked] = {}
         self._redirects = Redirects()
         self._closed = False
-        self._ending: list[asyncio.Task[None]] = []  # what still runs after `stop`
+        self._ending: list[asyncio.Task[None]] = []  # Tasks that are still running after `stop`.
 
     def sibling_engine(self, kind: type[Kind]) -> Kind:
-        """Create another engine of this client. It shares the `SharedState`, and has its own links
-        and sessions, so that neither engine holds up the other. Close it before this one."""
+        """Create another engine for this client. Close it before this one.
+
+        It shares the `SharedState` but has its own links and sessions, so neither engine blocks the
+        other.
+        """
         return kind(
             self._transport,
             self._known.controller,
@@ -181,7 +187,7 @@ class Operations:
         )
 
     def stop(self) -> None:
-        """Take nothing more. What is pending ends as if its time were over."""
+        """Reject new operations, and fail pending ones as if they had timed out."""
         if self._closed:
             return
         self._closed = True
@@ -198,35 +204,35 @@ class Operations:
                 parked.timer.cancel()
 
     async def close(self) -> None:
-        """Stop, and return when nothing runs here any more."""
+        """Stop, and wait for all tasks to finish."""
         self.stop()
         await asyncio.gather(*self._ending, return_exceptions=True)
 
     @property
     def config(self) -> ShardConfig | None:
-        """The configuration that this clerk routes by; None before its first operation."""
+        """The configuration used for routing, or None before the first operation."""
         return self._known.config
 
     def expect_open(self) -> None:
-        """Raises Closed, or InvalidArgument on another loop."""
+        """Raise `Closed` if the engine is closed, or `InvalidArgument` on the wrong event loop."""
         if self._closed:
             raise self._over()
         if asyncio.get_running_loop() is not self._loop:
             raise self._of_another_loop()
 
     def seconds(self, timeout: object) -> float:
-        """How long a call may take whose caller gave this timeout; it may be asked by any thread.
+        """Return the effective timeout for a call's `timeout` argument. Thread-safe.
 
         Raises:
-            InvalidArgument: It is no number.
+            InvalidArgument: The timeout is not a number.
         """
         seconds = self._timeout if timeout is None else seconds_of(timeout)
         return min(seconds, TIMEOUT_SECONDS_MAX)
 
-    # The life of an operation
+    # Operation lifecycle
 
     async def run(self, pending: Pending, timeout: object) -> Any:
-        """Have it done; returns, or raises, what came of it."""
+        """Run an operation, and return its result or raise its error."""
         if self._tracer is not None and pending not in self._contexts:
             with self._tracer.span(pending, self._contexts):
                 return await self.run(pending, timeout)
@@ -234,12 +240,15 @@ class Operations:
         try:
             return await future
         except asyncio.CancelledError:
-            self._forget(pending)  # given up by its caller: counts as acknowledged
+            self._forget(pending)  # An abandoned write counts as acknowledged.
             raise
 
     def ask(self, pending: Pending, timeout: object) -> "asyncio.Future[Any]":
-        """Have it done, for callers that have many questions at once and no task for each. Returns
-        its future, which must not be cancelled; raises what keeps it from being sent."""
+        """Start an operation and return its future, which must not be cancelled.
+
+        This serves callers that run many operations without a task for each. Errors that prevent
+        sending are raised immediately.
+        """
         if self._closed:
             raise self._over()
         if asyncio.get_running_loop() is not self._loop:
@@ -268,7 +277,7 @@ class Operations:
         self._budget.size -= pending.size
 
     def _route(self, pending: Pending) -> None:
-        """Hand the operation to the link of the group that should serve it, or park it."""
+        """Pass the operation to the link of the group that should serve it, or park it."""
         known = self._known
         view = known.view
         if view is None:
@@ -297,7 +306,7 @@ class Operations:
             (self._links.get(gid) or self._new_link(gid)).put(pending)
 
     def _number(self, write: Pending) -> bool:
-        """Give a write its number; False: it waits for a session, which is being opened."""
+        """Assign a sequence number to a write. Return False if it must wait for a session."""
         sessions = self._sessions.get(write.shard)
         if sessions is None:
             sessions = self._sessions[write.shard] = ShardSessions()
@@ -316,11 +325,11 @@ class Operations:
         self._route(opening)
 
     def _sessions_changed(self, shard: ShardId, sessions: ShardSessions) -> None:
-        """A session was opened, or a number came free: send writes that waited for it."""
+        """Send waiting writes after a session was opened or a sequence number was released."""
         now = self._loop.time()
         while sessions.waiting:
             write = sessions.waiting[0]
-            if not write.future.done():  # else given up while it waited
+            if not write.future.done():  # Skip writes that were abandoned while waiting.
                 if not sessions.number(write, now):
                     self._open_session(shard, sessions)
                     return
@@ -339,7 +348,7 @@ class Operations:
             self._forget(pending)
 
     def _forget(self, pending: Pending) -> None:
-        """The operation has ended. Its sequence counts as acknowledged from here on."""
+        """Release a finished operation. Its sequence number now counts as acknowledged."""
         if pending not in self._pending:
             return
         self._untrack(pending)
@@ -373,15 +382,14 @@ class Operations:
             self._fail(pending, Unavailable(f"{message}: nothing was done"))
 
     def _outage(self, pending: Pending) -> str:
-        """Which nodes the operation's group lacks, and what to do; "" if that is not so, or not
-        known."""
+        """Describe the unavailable nodes of the operation's group, or return "" if unknown."""
         config = self.config
         if config is None or pending.shard == NO_SHARD:
             return self._known.outage(CONTROLLER)
         return self._known.outage(self._redirects.group(config, pending.shard))
 
     def _trouble(self, pending: Pending) -> str:
-        """What stood in the operation's way last, as far as is known."""
+        """Describe the latest known obstacle to the operation, for its timeout error."""
         if pending.locks_met:
             return "a transaction has locked the key"
         config = self.config
@@ -401,7 +409,7 @@ class Operations:
     # Lending to threads that make blocking calls (`calling_thread.py`)
 
     def borrow_route(self, pending: Pending) -> tuple[LeaderLink, Address] | None:
-        """Place an operation of one key, and return its group's link and leader. For any thread.
+        """Compute a single-key operation's shard, and return its link and leader. Thread-safe.
 
         A route may be out of date when it is used. That is safe, because the node that receives an
         operation checks for itself that it leads the group and that the group serves the shard.
@@ -421,7 +429,7 @@ class Operations:
         return link, leader
 
     def borrow_session(self, write: Pending, now: float) -> bool:
-        """Number a write in its shard's lent session, if that is free. For any thread.
+        """Number a write in its shard's lent session, if that is free. Thread-safe.
 
         The caller must then pass the write to either `return_session` or `resume`, at most once.
         """
@@ -429,20 +437,20 @@ class Operations:
         return sessions is not None and sessions.borrow(write, now)
 
     def return_session(self, pending: Pending) -> None:
-        """Return the session, if any, of a write that was answered or given up. For any thread."""
+        """Return the session, if any, of a write that was completed or abandoned. Thread-safe."""
         if pending.session is not None:
             self._sessions[pending.shard].give_back(pending.session, pending.seq)
 
     def resume(
         self, pending: Pending, link: LeaderLink, attempt: Attempt, seconds: float
     ) -> "asyncio.Future[Any]":
-        """As `ask`: take over an operation, with its session, after a calling thread's attempt.
+        """Take over an operation and its session after a calling thread's attempt. See `ask`.
 
-        The budget is not checked: a write that may have been sent must not fail as `Overloaded`,
-        which says that nothing was done.
+        The budget is not checked, because a write that may have been sent must not fail with
+        `Overloaded`, which guarantees that it had no effect.
 
         Args:
-            seconds: The time that is left. It may be negative.
+            seconds: The remaining time, which may be negative.
         """
         self._track(pending)
         if pending.session is not None:
@@ -460,12 +468,12 @@ class Operations:
         return pending.future
 
     def abandon(self, pending: Pending) -> None:
-        """Give up an operation of `ask` or `resume` whose caller was interrupted."""
+        """Abandon an operation of `ask` or `resume` whose caller was interrupted."""
         pending.future.cancel()
         self._forget(pending)
 
     def lend(self, ended: Pending) -> Address | None:
-        """Lend the session of a blocking call that has ended; return its shard's leader."""
+        """Lend the session of a finished blocking call, and return its shard's leader."""
         config = self.config
         if config is None or ended.shard == NO_SHARD or self._closed:
             return None
@@ -474,12 +482,12 @@ class Operations:
         return self._leader(self._redirects.group(config, ended.shard))
 
     def _use_lent_session(self, shard: ShardId) -> None:
-        """The shard opens no more sessions, so give the waiting writes the one that was lent."""
+        """Give the lent session to the waiting writes, because the shard cannot open another."""
         sessions = self._sessions[shard]
         self._sessions_changed(shard, sessions)
         sessions.stop_opening()
 
-    # What groups answer
+    # Handling responses
 
     def _answered(self, gid: GroupId, pending: Pending, result: Result) -> None:
         if isinstance(result, Answer) and result.code is _OK:
@@ -496,7 +504,7 @@ class Operations:
             self._unpark(pending.shard)
 
     def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
-        """The group said why; what may yet be done elsewhere or later goes on."""
+        """Handle a rejection by retrying, rerouting or failing the operation."""
         if result == LOCKED:
             self._met_lock(pending)
             return
@@ -521,7 +529,7 @@ class Operations:
             case Code.SESSION_EXPIRED:
                 self._session_expired(pending)
             case Code.SEQUENCE_STALE:
-                # Only what was given up falls below the floor; then nobody waits for it.
+                # Only an abandoned write can fall below the floor, so no caller should be waiting.
                 self._fail(
                     pending,
                     OutcomeUnknown(
@@ -542,7 +550,7 @@ class Operations:
                 self._fail(pending, error)
 
     def _met_lock(self, pending: Pending) -> None:
-        """A transaction has locked the key: ask again soon."""
+        """Schedule a retry for an operation whose key a transaction has locked."""
         pending.locks_met += 1
         pause = min(LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN * 2 ** min(pending.locks_met - 2, 16))
         self._loop.call_later(pause if pending.locks_met > 1 else 0, self._ask_again, pending)
@@ -552,7 +560,7 @@ class Operations:
             self._route(pending)
 
     def _elsewhere(self, gid: GroupId, pending: Pending, answer: Answer) -> None:
-        """The group that was asked does not serve the shard now."""
+        """Handle a response that says the group does not currently serve the shard."""
         config = self.config
         assert config is not None, "routing requires a configuration"
         if answer.code is Code.NOT_READY:
@@ -561,8 +569,8 @@ class Operations:
         else:
             turn = self._redirects.wrong_group(config, pending.shard, gid, answer.facts)
         if not self._is_there(self._redirects.group(config, pending.shard)):
-            # It was given up for lost, and whoever names it is behind: to wait for its answer would
-            # be to wait for ever, now or after the pause.
+            # The named group was abandoned, and the group that named it is lagging. A request to it
+            # would never be answered, now or after a backoff.
             self._redirects.forget(pending.shard)
             turn = RetryAction.PAUSE if turn is RetryAction.GO else turn
         if turn is RetryAction.GO:
@@ -574,11 +582,11 @@ class Operations:
             self._known.refresh()
 
     def _no_room(self, gid: GroupId, pending: Pending) -> None:
-        """The group is led from a full disk, for longer than it takes to lead it from another."""
+        """Fail a write after the leader's disk has been full for longer than a failover takes."""
         if pending.unknown:
             self._fail(pending, OutcomeUnknown(f"the disk of group {gid}'s leader is full"))
         else:
-            is_embedded = self._known.nodes is None  # nobody else may be asked
+            is_embedded = self._known.nodes is None  # Only an embedded store has no other nodes.
             self._fail(pending, DiskFull(pending.shard, gid, is_embedded=is_embedded))
 
     def _opened(self, pending: Pending, session: SessionId) -> None:
@@ -586,17 +594,19 @@ class Operations:
         if sessions.opening is pending:
             sessions.opening = None
         sessions.opened(session, self._loop.time())
-        if not pending.future.done():  # else nobody waits for it now, and the next write has it
+        if not pending.future.done():  # If it was cancelled, the next write uses the session.
             pending.future.set_result(None)
         self._sessions_changed(pending.shard, sessions)
 
     def _session_expired(self, write: Pending) -> None:
-        """The shard refuses the session for ever. A write of which each frame was answered was not
-        done, or this would be its answer: it may go under a new number. Of another nobody can
-        say."""
+        """Handle a write whose session the shard has permanently dropped.
+
+        If every attempt was answered, the write was not applied, or one of the responses would have
+        been its result. It can then be resent with a new ID. Otherwise its outcome is unknown.
+        """
         session = write.session
         if session is None:
-            return  # renumbered meanwhile
+            return  # The write is already being renumbered.
         self._sessions[write.shard].forget(session)
         if write.doubtful:
             self._fail(write, OutcomeUnknown("the session expired before a response arrived"))
@@ -607,7 +617,7 @@ class Operations:
             self._route(write)
 
     def _refused(self, pending: Pending, message: str) -> None:
-        """A server would not read the frame."""
+        """Handle an operation whose frame a server rejected as invalid."""
         if pending.key is None:
             self._park(pending)
         elif pending.unknown:
@@ -616,8 +626,9 @@ class Operations:
             self._fail(pending, InvalidArgument(message))
 
     def _denied(self, pending: Pending, error: NotAllowed) -> None:
-        """This client may not have it done, or nobody knows who the client is."""
-        if pending.key is None:  # no session for it, nor for the writes that wait for one
+        """Handle an authentication or permission error."""
+        # Opening a session failed, so the writes that wait for it fail too.
+        if pending.key is None:
             sessions = self._sessions[pending.shard]
             if sessions.opening is pending:
                 sessions.opening = None
@@ -625,7 +636,7 @@ class Operations:
             sessions.waiting.clear()
             for write in waiting:
                 self._fail(write, error)
-        elif pending.unknown:  # it may have had the right when it was sent first
+        elif pending.unknown:  # The user may have had permission for an earlier attempt.
             self._fail(
                 pending,
                 OutcomeUnknown(f"an earlier attempt of the write may have been applied: {error}"),
@@ -641,16 +652,16 @@ class Operations:
             else:
                 self._fail(pending, error)
 
-    # Shards that nobody serves just now
+    # Shards that are temporarily not served
 
     def _park(self, pending: Pending, *, at_once: bool = True) -> None:
-        """Try the operation again when its shard's pause is over, or the configuration is newer."""
+        """Retry the operation after its shard's backoff, or when a new configuration arrives."""
         parked = self._parked.get(pending.shard)
         if parked is None:
             parked = self._parked[pending.shard] = _Parked(self._rng)
         parked.operations.append(pending)
         if len(parked.operations) > 2 * len(self._pending) + PARKED_MIN:
-            # Without a configuration nothing tries them again, so those that have ended would stay.
+            # Nothing retries them until a configuration arrives, so purge the finished ones.
             alive = [each for each in parked.operations if not each.future.done()]
             parked.operations = deque(alive)
         if parked.timer is None and at_once:
@@ -669,7 +680,7 @@ class Operations:
                 self._route(pending)
 
     def _unpark(self, shard: ShardId) -> None:
-        """The shard is served: the next refusal starts with a short pause again."""
+        """Reset a shard's backoff after a successful response."""
         self._redirects.answered(shard)
         parked = self._parked.get(shard)
         if parked is not None and not parked.operations:
@@ -700,7 +711,7 @@ class Operations:
         )
 
     def _of_another_loop(self) -> ShardKVError:
-        """Its own loop would send the operation, and this one could not wait for the answer."""
+        """Return the error for a call from another event loop, which could not await the result."""
         if self._forks != forks.count():
             return Forked(forks.STAYS)
         return InvalidArgument(
@@ -710,13 +721,13 @@ class Operations:
         )
 
     async def _current(self, refresh: bool, stale: bool) -> View | None:
-        """The configuration to route a list by."""
+        """Return the view for routing a listing."""
         if asyncio.get_running_loop() is not self._loop:
             raise self._of_another_loop()
         return await self._known.current(refresh, stale)
 
     async def routing(self, timeout: float | None) -> Routing:
-        """Key to shard; asked for where it is not known yet."""
+        """Return the key-to-shard routing, fetching the configuration first if necessary."""
         if self._known.routing is None and asyncio.get_running_loop() is not self._loop:
             raise self._of_another_loop()
         return await self._known.known_routing(self.seconds(timeout))
@@ -732,21 +743,23 @@ class Operations:
         return ReplicaLink(gid, self._transport, self._rng, self._router)
 
     def _members(self, gid: GroupId) -> tuple[tuple[Address, ...], int]:
-        """A group's members, and the number of the configuration that says so."""
+        """Return a group's members and the number of the configuration that lists them."""
         view = self._known.view
         assert view is not None, "routing requires a configuration"
         return members_of(view, gid), view.config.number
 
     def _is_there(self, gid: GroupId) -> bool:
-        """Whether anybody is known to be a member of a group."""
+        """Return whether the group has any known members."""
         return bool(self._known.members(gid))
 
     def _in_vain(self, gid: GroupId, heard: bool) -> None:
-        """All members of a group were asked in vain: they may be others now. Where none of them
-        said anything, its shards may be with whom it was to get them from."""
+        """Refresh the view after all members of a group failed, since they may have changed.
+
+        If none of them responded at all, the group's shards may still be at their previous owners.
+        """
         self._known.refresh()
         if heard:
-            return  # it elects a leader, or is busy: nobody else has what is its own
+            return  # The group is electing a leader or is busy, and still has its shards.
         config = self.config
         assert config is not None, "routing requires a configuration"
         for number, previous in enumerate(config.previous):
@@ -754,14 +767,14 @@ class Operations:
                 self._redirects.unheard(config, ShardId(number), gid)
 
     def _view_changed(self, view: View, is_new_config: bool) -> None:
-        """Route by `view` from here on: where members are, and where each operation goes."""
+        """Update the links' members from a new view, and reroute if the configuration changed."""
         if self._closed:
             return
         for gid, link in self._links.items():
             link.members_are(members_of(view, gid), view.config.number)
         self._reads.adopt()
         if not is_new_config:
-            return  # what is parked keeps its pause
+            return  # Parked operations keep their backoff.
         self._redirects.clear()
         moved = [pending for link in self._links.values() for pending in link.take_back()]
         moved += self._reads.take_back()
@@ -772,12 +785,11 @@ class Operations:
         self._parked.clear()
         for pending in moved:
             if not pending.future.done():
-                pending.no_room_since = 0.0  # it may have another owner, whose disk is another
+                pending.no_room_since = 0.0  # A new owner has different disks.
                 self._route(pending)
 
     def _rerouted(self, gid: GroupId, pending: Pending) -> bool:
-        """Whether an operation that comes back to group `gid`'s link belongs to another by now;
-        then it is on its way there."""
+        """Reroute a retried operation if it no longer belongs to `gid`, and return whether so."""
         config = self.config
         assert config is not None, "a link requires a configuration"
         if self._closed or self._redirects.group(config, pending.shard) == gid:

@@ -1,20 +1,24 @@
-"""Where to ask about a shard that the owner named by the clerk's configuration lacks (pure).
+"""Redirects during shard migration: which group to ask when the configured owner lacks a shard.
 
-A shard on its way is served by one group: by its source until the freeze, by its new owner from the
-install on. Each of the two names the other, so the clerk only has to follow:
+A migrating shard is served by one group at a time: by its source until the freeze, and by its new
+owner from the install on. Each group names the other, so the client only has to follow the
+redirects:
 
-- `NOT_READY n, source`: ask the source, until that one says `WRONG_GROUP`.
-- `WRONG_GROUP m, holder`: the group has applied configuration m, by which `holder` had the shard
-  last. Let N be the clerk's own configuration. If m > N, there is a newer one to learn. If m < N,
-  the group is *behind*: it has not taken N yet, nor the shard, and `holder` still has the shard or
-  names the next group. If m = N, the owner has not got the shard and does not know from where it
-  comes: wait.
+- `NOT_READY n, source`: Ask the source until it responds with `WRONG_GROUP`.
+- `WRONG_GROUP m, holder`: The group has applied configuration m, in which `holder` last had the
+  shard. Let N be the client's configuration. If m > N, the client must refresh. If m < N, the group
+  is lagging and has neither N nor the shard, so `holder` either still has the shard or names the
+  next group. If m = N, the owner does not have the shard and does not know its source, so the
+  client waits.
 
-If no member of the owner answers, the owner before it is asked, and if none of that one does
-either, the owner again: a group that went down before it had the shard leaves it where it was.
+If no member of the owner responds, the client asks the previous owner, and if that is unresponsive
+too, the owner again. This is because a group that fails before it receives a shard leaves the shard
+at its source.
 
-While a shard is frozen its two groups may each name the other. The clerk must not ask them in a hot
-circle: after `HOPS_MAX` turns without an answer it pauses, and goes on from where it is.
+While a shard is frozen, the two groups may each name the other. To avoid a busy loop, the client
+backs off after `HOPS_MAX` redirects without a result, and then continues with the current group.
+
+This module performs no I/O.
 """
 
 from collections.abc import Sequence
@@ -25,27 +29,27 @@ from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardConfig, ShardId
 
 HOPS_MAX: Final = 2
-"""How often a shard's question may change groups without an answer before the clerk pauses."""
+"""Number of redirects for a shard without a result after which the client backs off."""
 
 
 class RetryAction(Enum):
-    """What to do with an operation that was not answered."""
+    """How to retry an operation that was redirected."""
 
-    GO = auto()  # ask again at once, at the group that `Redirects.group` names now
+    GO = auto()  # Retry immediately at the group that `Redirects.group` now returns.
     PAUSE = auto()
-    REFRESH = auto()  # learn the newer configuration first
+    REFRESH = auto()  # Fetch the newer configuration first.
 
 
 class _Redirect:
     __slots__ = ("gid", "hops")
 
     def __init__(self) -> None:
-        self.gid: GroupId | None = None  # None: the owner
-        self.hops = 0  # since the last answer or pause
+        self.gid: GroupId | None = None  # None means the owner.
+        self.hops = 0  # Redirects since the last result or backoff.
 
 
 class Redirects:
-    """For each shard that needs one, the group to ask instead of its owner."""
+    """The group to ask instead of the owner, for each shard that is redirected."""
 
     def __init__(self) -> None:
         self._redirects: dict[ShardId, _Redirect] = {}
@@ -54,7 +58,7 @@ class Redirects:
         return bool(self._redirects)
 
     def group(self, config: ShardConfig, shard: ShardId) -> GroupId:
-        """The group to ask about a shard; 0: none."""
+        """Return the group to ask about a shard, or 0 if there is none."""
         owner = config.shards[shard]
         if not self._redirects:
             return owner
@@ -62,15 +66,15 @@ class Redirects:
         return owner if redirect is None or redirect.gid is None else redirect.gid
 
     def clear(self) -> None:
-        """Forget all redirects: in a new configuration the owners are asked first."""
+        """Remove all redirects, because in a new configuration the owners are asked first."""
         self._redirects.clear()
 
     def forget(self, shard: ShardId) -> None:
-        """Ask the shard's owner again: the group that was asked in its place is no more."""
+        """Remove a shard's redirect, because its target group no longer exists."""
         self._redirects.pop(shard, None)
 
     def answered(self, shard: ShardId) -> None:
-        """The shard was served where it was asked for."""
+        """Reset the hop count after the shard was served."""
         redirect = self._redirects.get(shard)
         if redirect is not None:
             redirect.hops = 0
@@ -78,7 +82,7 @@ class Redirects:
     def not_ready(
         self, config: ShardConfig, shard: ShardId, gid: GroupId, number: int, source: GroupId
     ) -> RetryAction:
-        """By configuration `number` the shard is still on its way from `source` to group `gid`."""
+        """Handle NOT_READY: in configuration `number`, `gid` awaits the shard from `source`."""
         if number > config.number:
             return RetryAction.REFRESH
         if source in (gid, NO_GROUP):
@@ -88,14 +92,17 @@ class Redirects:
     def wrong_group(
         self, config: ShardConfig, shard: ShardId, gid: GroupId, facts: Sequence[int]
     ) -> RetryAction:
-        """Group `gid` does not have the shard. It has applied configuration `facts[0]`, by which
-        group `facts[1]` had the shard last."""
+        """Handle WRONG_GROUP from group `gid`.
+
+        That group has applied configuration `facts[0]`, in which group `facts[1]` last had the
+        shard.
+        """
         number, holder = facts[0], GroupId(facts[1]) if len(facts) > 1 else NO_GROUP
         if number > config.number:
             return RetryAction.REFRESH
         asked = self.group(config, shard)
         if gid != asked:
-            return RetryAction.GO  # it was asked before the last turn
+            return RetryAction.GO  # The request was sent before the latest redirect.
         if number < config.number and holder not in (gid, NO_GROUP):
             return self._turn(shard, None if holder == config.shards[shard] else holder)
         owner, previous = config.shards[shard], config.previous[shard]
@@ -107,7 +114,7 @@ class Redirects:
         return RetryAction.PAUSE
 
     def unheard(self, config: ShardConfig, shard: ShardId, gid: GroupId) -> None:
-        """No member of `gid` answers, and it may be the one that is asked about the shard."""
+        """Switch between owner and previous owner if the current target `gid` is unresponsive."""
         owner, previous = config.shards[shard], config.previous[shard]
         if gid == self.group(config, shard) and previous not in (owner, NO_GROUP):
             self._turn(shard, previous if gid == owner else None)

@@ -1,10 +1,11 @@
-"""A clerk's way to all replicas of one group, for reads that any of them may answer.
+"""The client's link to all replicas of a group, for follower reads and stale reads.
 
-The members are asked in turn: what has gathered while the last frame was on its way goes to the
-next member, so the reads of many callers spread over all replicas. A member that is silent or
-cannot answer is passed over for a while. A read goes from member to member until one answers or its
-time is over. A stale read also ends when every member has failed it twice, if one of them because
-its state is older than the bound.
+Members are used in round-robin order. The reads that queue up while a frame is in flight go to the
+next member, which spreads the load over all replicas. A member that is unresponsive or cannot serve
+the read is skipped for a while.
+
+A read is retried on member after member until one serves it or it times out. A stale read also
+fails once every member has failed it twice, if at least one of them was too stale.
 """
 
 import asyncio
@@ -39,15 +40,15 @@ from shardkv.protocol.reads import (
 from shardkv.types import Answer, Code
 
 CALL_SECONDS: Final = 2.0
-"""Longer than a replica waits for its leader."""
+"""The timeout of a frame, which is longer than a replica waits for its leader."""
 PASSED_OVER_SECONDS: Final = 2.0
-"""How long a member that gave no answer is asked only if no other can be."""
+"""How long a failed member is used only as a last resort."""
 _ROUNDS_MAX: Final = 2
-"""How often every member is asked before a stale read ends as `TooStale`."""
+"""Number of times that every member is tried before a stale read fails with `TooStale`."""
 
 
 class ReadPending(Pending):
-    """A read that any replica may answer."""
+    """A read that any replica may serve."""
 
     __slots__ = ("age_ms", "asked_of", "reading", "too_old", "tried", "tried_before")
 
@@ -57,15 +58,15 @@ class ReadPending(Pending):
         super().__init__(future, key)
         self.reading = reading
         self.marks = marks
-        self.tried = 0  # members that did not answer
-        self.asked_of: GroupId | None = None  # whose members the next three are about
-        self.too_old = False  # whether the state of one of them was too old
-        self.tried_before = 0  # before that one; silent ones have not told an age
-        self.age_ms = UNKNOWN_AGE_MS  # of the youngest state that a member told
+        self.tried = 0  # Number of failed attempts.
+        self.asked_of: GroupId | None = None  # The group to which the next three fields refer.
+        self.too_old = False  # Whether any member was too stale.
+        self.tried_before = 0  # Attempts before that, in which no member reported an age.
+        self.age_ms = UNKNOWN_AGE_MS  # The lowest age that a member reported.
 
     @property
     def trouble(self) -> TooStale | None:
-        """That its bound could not be kept, if that is what stood in its way."""
+        """The `TooStale` error if a member was too stale for this read, and None otherwise."""
         if not self.too_old:
             return None
         known = self.age_ms < UNKNOWN_AGE_MS
@@ -73,7 +74,7 @@ class ReadPending(Pending):
 
 
 class ReplicaLink(Link[ReadPending]):
-    """Reads of one clerk on their way to any replica of one group."""
+    """Sends one client's reads to any replica of one group."""
 
     def __init__(
         self,
@@ -83,24 +84,24 @@ class ReplicaLink(Link[ReadPending]):
         router: Router,
     ) -> None:
         super().__init__(gid, transport, rng, router)
-        self._turn = rng.randrange(1 << 16)  # clerks do not all begin with the same member
+        self._turn = rng.randrange(1 << 16)  # Spread clients over the members.
         self._frames: dict[Address, int] = {}
-        self._passed_over: dict[Address, float] = {}  # until when
+        self._passed_over: dict[Address, float] = {}  # Until when each member is skipped.
 
     def put(self, pending: ReadPending) -> None:
-        if pending.asked_of != self.gid:  # how old another group's members were does not matter
+        if pending.asked_of != self.gid:  # The ages of another group's members are irrelevant.
             pending.asked_of, pending.too_old, pending.age_ms = self.gid, False, UNKNOWN_AGE_MS
         super().put(pending)
 
     def members_are(self, members: Sequence[Address], config_number: int) -> None:
-        """Where the group's members take clients' calls, by the newest configuration."""
+        """Update the client addresses of the group's members from the latest configuration."""
         self.config_number = config_number
         if tuple(members) != self._members:
             self._members = tuple(members)
             self._passed_over.clear()
         self._kick()
 
-    # When a frame leaves, and to whom
+    # Batching and member selection
 
     def _flush(self) -> None:
         self._flushing = False
@@ -116,12 +117,15 @@ class ReplicaLink(Link[ReadPending]):
         self._send(to, self._exchange(to, batch))
 
     def _may_send(self) -> bool:
-        """A frame is not sent beside another one, unless many operations wait or that one is slow.
-        A frame costs the same whatever it carries, and each one makes a follower ask its leader."""
+        """Return whether to send a frame now. It is pipelined only under load or high latency.
+
+        A frame has a fixed cost regardless of its size, and each one makes a follower query its
+        leader.
+        """
         return self._pause is None and (not self._frames or self._may_pipeline())
 
     def _next_member(self) -> Address | None:
-        """The next member in turn that has room for a frame; those passed over come last."""
+        """Return the next member with capacity for a frame, using failed members last."""
         count, now = len(self._members), self._loop.time()
         most = 2 if len(self._queue) >= EAGER_OPERATIONS else 1
         second_choice: tuple[int, Address] | None = None
@@ -143,13 +147,15 @@ class ReplicaLink(Link[ReadPending]):
         return sum(self._frames.values())
 
     def _next_batch(self) -> list[ReadPending]:
-        """Waiting operations of one kind, in order; those of another kind stay."""
+        """Dequeue reads with the same consistency and staleness bound, leaving the others
+        queued.
+        """
         batch: list[ReadPending] = []
         others: list[ReadPending] = []
         room = FRAME_BYTES_MAX - FRAME_HEAD_BYTES
         while self._queue and len(batch) < FRAME_OPERATIONS_MAX:
             pending = self._queue[0]
-            if not pending.future.done():  # else given up while it waited
+            if not pending.future.done():  # Skip operations that were abandoned while queued.
                 if batch and pending.reading != batch[0].reading:
                     others.append(pending)
                 elif batch and pending.size > room:
@@ -166,7 +172,7 @@ class ReplicaLink(Link[ReadPending]):
         if not self._frames[to]:
             del self._frames[to]
 
-    # One frame
+    # Sending a frame
 
     async def _exchange(self, to: Address, batch: list[ReadPending]) -> None:
         reading = batch[0].reading
@@ -191,7 +197,8 @@ class ReplicaLink(Link[ReadPending]):
                 for pending in batch:
                     self._router.denied(pending, error)
                 return
-            self._in_vain(to, batch, str(refusal))  # as of an older member without this method
+            # For example, an older node without this method.
+            self._in_vain(to, batch, str(refusal))
         except (Unreachable, Unknown, BadFrame) as error:
             self._in_vain(to, batch, str(error) or "request timed out")
         else:
@@ -235,9 +242,12 @@ class ReplicaLink(Link[ReadPending]):
             self._trouble = ""
 
     def _is_behind(self, pending: ReadPending, answer: Answer) -> bool:
-        """Whether perhaps only this replica has yet to hear that its group owns the shard: for a
-        stale read it did not ask its leader how far it has to be. Once every member says the same,
-        it is so of the group."""
+        """Return whether WRONG_GROUP may only mean that this replica is lagging.
+
+        A replica does not query its leader for a stale read, so it may not know yet that its group
+        owns the shard. Once every member has given the same response, it is accepted as the
+        group's.
+        """
         return (
             answer.code is Code.WRONG_GROUP
             and answer.facts[0] < self.config_number
@@ -246,7 +256,7 @@ class ReplicaLink(Link[ReadPending]):
         )
 
     def _in_vain(self, to: Address, batch: Sequence[ReadPending], trouble: str) -> None:
-        """This member could not answer: ask the others."""
+        """Retry reads on the other members after this member has failed them."""
         self.trouble = f"{to}: {trouble}"
         self._passed_over[to] = self._loop.time() + PASSED_OVER_SECONDS
         most = max(len(self._members), 1)
@@ -267,12 +277,12 @@ class ReplicaLink(Link[ReadPending]):
 
 
 class ReplicaLinks:
-    """The links of one clerk, one for each group that it reads from.
+    """A client's replica links, one for each group that it reads from.
 
     Args:
-        new_link: Makes the link to a group.
-        members: Where a group's members take clients' calls, and the number of the configuration
-            that says so.
+        new_link: Creates the link to a group.
+        members: Returns the client addresses of a group's members, and the number of the
+            configuration that lists them.
     """
 
     def __init__(
@@ -292,16 +302,16 @@ class ReplicaLinks:
         link.put(pending)
 
     def trouble(self, gid: GroupId) -> str:
-        """What went wrong last on the way to a group."""
+        """Return the latest failure of a group's link, or ""."""
         return self._links[gid].trouble if gid in self._links else ""
 
     def adopt(self) -> None:
-        """There is a newer view: tell each link its group's members."""
+        """Update the members of every link from a new view."""
         for gid, link in self._links.items():
             link.members_are(*self._members(gid))
 
     def take_back(self) -> list[ReadPending]:
-        """Every operation that is not in flight."""
+        """Remove and return all queued reads that are not in flight."""
         return [pending for link in self._links.values() for pending in link.take_back()]
 
     def close(self) -> list["asyncio.Task[None]"]:

@@ -1,8 +1,9 @@
 """The state that all request engines of one client share.
 
-A clerk has one engine (`Operations` or a subclass) for each RPC version, and more for two-phase
+A client has one engine (`Operations` or a subclass) for each RPC version, and more for two-phase
 commit. Each engine has its own queues, links and sessions, so that a plain write never waits for a
-node that needs upgrading. What describes the client as a whole exists only once, and is kept here.
+node that needs upgrading. State that describes the client as a whole exists only once, and is kept
+here.
 """
 
 from contextlib import AbstractContextManager
@@ -53,4 +54,4 @@ class SharedState:
         self.budget = Budget()
         self.tracer = tracer
         self.contexts: dict[Pending, str] = {}
-        """The W3C `traceparent` of each operation that has a span; "" if it is not sampled."""
+        """The W3C `traceparent` of each operation that has a span, or "" if it is not sampled."""

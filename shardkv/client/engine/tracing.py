@@ -1,4 +1,4 @@
-"""Spans of a clerk's operations, for programs that trace (OpenTelemetry)."""
+"""OpenTelemetry spans for client operations."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,25 +20,25 @@ PROPAGATOR: Final = TraceContextTextMapPropagator()
 
 
 def traceparent(span: Span) -> str:
-    """A span's identity as it travels, in the form of W3C Trace Context."""
+    """Return the W3C Trace Context `traceparent` header of a span."""
     carrier: dict[str, str] = {}
     PROPAGATOR.inject(carrier, trace.set_span_in_context(span))
     return carrier.get(PARENT, "")
 
 
 class SpanTracer:
-    """The `Tracer` of a client: each operation is a span if the provider's sampler wants it."""
+    """A `Tracer` that records a span for each operation that the provider's sampler selects."""
 
     def __init__(self, provider: TracerProvider) -> None:
         self._spans = provider.get_tracer(NAME)
 
     @contextmanager
     def span(self, pending: Pending, contexts: dict[Pending, str]) -> Iterator[None]:
-        """See `Tracer.span`. Any thread may call it."""
+        """See `Tracer.span`. Thread-safe."""
         with self._spans.start_as_current_span(
             f"clerk.{_name_of(pending)}",
             kind=SpanKind.CLIENT,
-            record_exception=False,  # an error's text may show what a user wrote
+            record_exception=False,  # An error message may contain user data.
             set_status_on_exception=False,
         ) as span:
             try:
@@ -58,7 +58,7 @@ def _name_of(pending: Pending) -> str:
     if isinstance(pending, TransactionPending):
         if pending.checks or len(pending.writes) != 1:
             return "txn"
-        (write,) = pending.writes  # a write with a TTL travels as a transaction
+        (write,) = pending.writes  # A write with a TTL is sent as a transaction.
         return _OPERATIONS[write.op] if isinstance(write, BatchWrite) else "add"
     if isinstance(pending, ProlongPending):
         return "renew" if pending.op is None else "expire"

@@ -1,26 +1,29 @@
-"""How a client gets a transaction done whose keys lie with several groups (pure).
+"""The client's side of two-phase commit, for transactions whose keys span several groups.
 
-It asks each shard but one to *prepare*: to check, to lock, and to keep what is to be written. Then
-it sends the `Commit` to the one that is left, the *home*, whose log decides. After that it tells
-the others what the home said. `statemachine/two_phase_commit.py` is the shards' side of it.
+The client asks every shard but one to *prepare*: to evaluate its checks, lock its keys and store
+its writes. It then sends the `Commit` to the remaining shard, the *home shard*, whose log decides
+the outcome. Finally, it tells the participants that outcome. `statemachine/two_phase_commit.py`
+implements the shards' side.
 
-`Coordinator.run` is a generator. It yields what is to be sent, or to be waited for, and is sent the
-answers; `transaction_runner.py` carries that out. So it can be tried against any order of events
-(`tests/shardkv/client/txn/test_coordinator.py`).
+This module performs no I/O. `Coordinator.run` is a generator that yields steps and receives their
+results, and `transaction_runner.py` executes the steps. The protocol can therefore be tested
+against any order of events (`tests/shardkv/client/txn/test_coordinator.py`).
 
-What must hold, whatever is lost, late, or dies:
+These invariants hold despite lost or delayed messages and crashes:
 
-- **W1.** A shard is told only what the home said. *Not done* may be said without asking only if no
-  `Commit` of that number was ever sent, and none will be.
-- **W2.** A `Commit` that has left is repeated until the home has answered for good. If the caller's
-  time is over before, it hears `OutcomeUnknown`, and this goes on without it.
-- **W3.** A number has one `Commit`, with one content. Who has to plan anew settles the old number
-  first, and takes another one.
-- **W4.** Nothing is locked for a home that could not be asked what became of it: its group has
-  shown before that it takes such commands.
-- **W5.** The home forgets a transaction only after the last shard has finished its part.
+- **W1.** A participant is told only the outcome that the home shard reported. The client may abort
+  without asking only if no `Commit` with that transaction ID was ever sent, and none will be.
+- **W2.** A `Commit` that was sent is retried until the home shard gives a final response. If the
+  caller's timeout expires first, the caller gets `OutcomeUnknown` and the protocol continues in the
+  background.
+- **W3.** Each transaction ID has one `Commit` with one content. To change its plan, the client
+  first resolves the old ID and then allocates a new one.
+- **W4.** No key is locked for a home shard that could not answer an outcome query. Its group must
+  first have shown that it supports these commands.
+- **W5.** The home shard discards a transaction's outcome only after the last participant has
+  finished.
 
-If the client dies, the leaders of the groups do the rest (`server/settling.py`).
+If the client dies, the group leaders complete the protocol (`server/abandoned_transactions.py`).
 """
 
 from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
@@ -43,14 +46,14 @@ from shardkv.transactions import Done
 from shardkv.types import Answer, Code
 
 PREPARE_SECONDS: Final = 1.0
-"""Keys that are locked already wait no longer for a group that does not answer."""
+"""The prepare timeout, which limits how long locked keys wait for an unresponsive group."""
 LINGER_SECONDS: Final = 60.0
-"""How long a `Commit` is repeated when its caller has been told. Then the leaders settle it."""
+"""How long a `Commit` is retried after its caller has timed out. Then the leaders resolve it."""
 FINISH_SECONDS: Final = 10.0
-"""How long the shards are told what became of it. Then their leaders ask."""
+"""How long the client tries to notify the participants. Then their leaders query the outcome."""
 PAUSE_SECONDS_MIN: Final = 0.002
 PAUSE_SECONDS_MAX: Final = 0.2
-"""Bounds of the first pause between two attempts, and of the last."""
+"""The initial and maximum backoff between attempts."""
 
 _DECIDED: Final = frozenset(
     {
@@ -64,46 +67,55 @@ _DECIDED: Final = frozenset(
         Code.SESSION_EXPIRED,
     }
 )
-"""Answers after which the home will never do it, unless it has: it has recorded them, or takes
-nothing more of this session."""
+"""Final responses to a `Commit`, after which the outcome cannot change.
+
+The home shard has either recorded them, or accepts nothing more from this session.
+"""
 _TAKEN: Final = frozenset({Code.TAKEN, Code.SETTLED})
 _NOT_NOW: Final = frozenset({Code.ELSEWHERE, Code.SESSION_EXPIRED, Code.SEQUENCE_STALE, Code.GONE})
-"""Answers that say nothing of the keys: another attempt may find them as they should be."""
+"""Rejections that are unrelated to the keys' state, so another attempt may succeed."""
 
 
-# What is to be done; each says what it is answered with
+# Steps. Each docstring describes the result that the generator receives.
 
 
 class Locate(NamedTuple):
-    """Which group has each of these shards now. Answered by a mapping."""
+    """Look up the current group of each shard. The result is a mapping."""
 
     shards: tuple[ShardId, ...]
 
 
 class ProbeHome(NamedTuple):
-    """See whether the home's group takes such transactions. Answered by "", or by why it does not;
-    by an error where it did not answer."""
+    """Check whether the home shard's group supports two-phase commit.
+
+    The result is "" if it does, the reason if it does not, or an error if it did not respond.
+    """
 
     home: ShardId
 
 
 class AllocateId(NamedTuple):
-    """Take a number of the client's session in the home. Answered by a `AllocatedId`, or by an
-    error: it gave none in time."""
+    """Allocate a transaction ID from the client's session in the home shard.
+
+    The result is an `AllocatedId`, or an error if none was available in time.
+    """
 
     home: ShardId
 
 
 class AllocatedId(NamedTuple):
-    """What `AllocateId` is answered with: the transaction's id, and its session's floor."""
+    """The result of `AllocateId`: the transaction's ID and its session's floor."""
 
     id: TransactionId
     floor: int
 
 
 class PrepareAll(NamedTuple):
-    """Send each part to its shard, and repeat it. Answered by a `Reply` for each; an error where no
-    answer came within so many seconds."""
+    """Send a `Prepare` to each participant, with retries.
+
+    The result has one `Reply` per participant, which is an error if it did not respond within
+    `seconds`.
+    """
 
     number: AllocatedId
     parts: tuple[Part, ...]
@@ -111,8 +123,10 @@ class PrepareAll(NamedTuple):
 
 
 class Decide(NamedTuple):
-    """Send the `Commit`, and repeat the same bytes. Answered by a `Reply`; None: so many seconds
-    are over, and it is still being sent."""
+    """Send the `Commit`, and retry it with identical content.
+
+    The result is a `Reply`, or None if `seconds` have passed. The retries then continue.
+    """
 
     number: AllocatedId
     parts: tuple[Part, ...]
@@ -121,21 +135,23 @@ class Decide(NamedTuple):
 
 
 class QueryOutcome(NamedTuple):
-    """Send a `Settle`, and repeat it. Answered as `Decide`."""
+    """Send a `Settle` to resolve the outcome, with retries. The result is as for `Decide`."""
 
     number: AllocatedId
     seconds: float
 
 
 class Release(NamedTuple):
-    """The number is needed no more. Answered by None."""
+    """Release the transaction ID. The result is None."""
 
     number: AllocatedId
 
 
 class FinishAll(NamedTuple):
-    """Tell these shards whether it was done, until each has answered. Answered by whether all have,
-    within so many seconds."""
+    """Send the outcome to these participants, with retries.
+
+    The result is whether all of them acknowledged it within `seconds`.
+    """
 
     id: TransactionId
     shards: tuple[ShardId, ...]
@@ -144,31 +160,31 @@ class FinishAll(NamedTuple):
 
 
 class Forgettable(NamedTuple):
-    """The home may forget the transaction, soon. Answered by None."""
+    """Schedule a message that lets the home shard discard the outcome. The result is None."""
 
     id: TransactionId
 
 
 class RunInBackground(NamedTuple):
-    """Carry these steps out beside what follows here. Answered by None, at once."""
+    """Run these steps concurrently with the following ones. The result is None, immediately."""
 
     steps: "Generator[Step, Any, None]"
 
 
 class ReportResult(NamedTuple):
-    """The caller's answer; it comes once. Answered by None."""
+    """Deliver the outcome to the caller, which receives only the first. The result is None."""
 
     outcome: Done | ShardKVError
 
 
 class Await(NamedTuple):
-    """Answered by what this returns; by an error of the store that it raises."""
+    """Await a call. The result is its return value, or the `ShardKVError` that it raises."""
 
     call: Callable[[], Awaitable[Any]]
 
 
 class Pause(NamedTuple):
-    """Wait. Answered by None."""
+    """Sleep for `seconds`. The result is None."""
 
     seconds: float
 
@@ -192,14 +208,14 @@ Step: TypeAlias = (
 
 
 class Coordinator:
-    """One transaction, from its first attempt to its end.
+    """Drives one transaction from its first attempt to completion.
 
     Args:
-        shares: What it does in each shard, that of its home first.
-        writes: All writes, as the caller gave them.
-        clock: Loop seconds.
-        deadline: Until when the caller waits. It may be brought forward: if the caller leaves.
-        rng: Chance for pauses.
+        shares: The checks and writes for each shard, with the home shard first.
+        writes: All writes, in the caller's order.
+        clock: Returns the loop time in seconds.
+        deadline: The caller's deadline. It is moved forward if the caller cancels.
+        rng: The RNG for backoff jitter.
     """
 
     def __init__(
@@ -217,14 +233,16 @@ class Coordinator:
         self._clock = clock
         self._rng = rng
         self._home = shares[0].part.shard
-        self._alone = False  # whether nothing but the home's own goes into the `Commit`
+        self._alone = False  # Whether the `Commit` may contain only the home shard's own part.
         self._attempts = 0
         self._trouble = "no node responded"
 
     @property
     def wanted(self) -> tuple[bytes, ...]:
-        """The keys at which callers of one client may take turns (`key_queues.py`). None where
-        versions or values are checked: they would be old ones by then."""
+        """The keys for which this transaction may queue in its client (`key_queues.py`).
+
+        This is empty if it checks versions or values, which would be outdated after the wait.
+        """
         if any(_grows_old(check) for share in self._shares for check in share.part.checks):
             return ()
         return tuple(
@@ -236,7 +254,7 @@ class Coordinator:
         )
 
     def run(self) -> "Generator[Step, Any, None]":
-        """Attempts, until one is decided or the caller's time is over."""
+        """Make attempts until one is decided or the deadline has passed."""
         while True:
             outcome = yield from self._attempt()
             if outcome is not None:
@@ -249,7 +267,7 @@ class Coordinator:
                 return
 
     def _pause(self) -> float:
-        """Before the next attempt. Those who were in each other's way must not meet again."""
+        """Return the next backoff, with jitter so that conflicting transactions do not collide."""
         bound = min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2 ** min(self._attempts, 16))
         self._attempts += 1
         return min(self._rng.uniform(0, bound), max(0.0, self.deadline - self._clock()))
@@ -258,7 +276,7 @@ class Coordinator:
     def _left(self) -> float:
         return max(0.0, self.deadline - self._clock())
 
-    # One attempt: what comes of it, or None if it was not done and another one may be
+    # One attempt. It returns the outcome, or None if it was aborted and may be retried.
 
     def _attempt(self) -> "Generator[Step, Any, Done | ShardKVError | None]":
         groups = yield Locate(tuple([share.part.shard for share in self._shares]))
@@ -281,14 +299,14 @@ class Coordinator:
             if not isinstance(found, ShardKVError):
                 return (yield from self._decide(number, found, away, tally))
             error = self._refused(here, found)
-        yield Release(number)  # W1: no `Commit` was sent under it, and none will be
+        yield Release(number)  # W1: no `Commit` was sent with this ID, and none will be.
         yield RunInBackground(_finish(number.id, away, done=False))
         return error
 
     def _prepare(
         self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
     ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
-        """Have the shares in other groups' shards checked and locked. As `_check_prepared`."""
+        """Prepare the participants in other groups. The result is as for `_check_prepared`."""
         seconds = min(PREPARE_SECONDS, self._left)
         replies = yield PrepareAll(number, tuple([share.part for share in away]), seconds)
         return self._check_prepared(away, replies, tally)
@@ -296,19 +314,19 @@ class Coordinator:
     def _look(
         self, here: Sequence[ShardPart]
     ) -> "Generator[Step, Any, Sequence[ShardPart] | ShardKVError]":
-        """What goes into the `Commit`, now that all else is locked."""
+        """Return the parts to include in the `Commit`, once all participants are prepared."""
         yield from ()
         return here
 
     def _goes_with_home(self, share: ShardPart, groups: Mapping[ShardId, GroupId]) -> bool:
-        """Whether a share goes into the `Commit` itself: the home's group has its shard, too."""
+        """Return whether a part goes in the `Commit` because the home's group serves its shard."""
         shard = share.part.shard
         if shard == self._home:
             return True
         return not self._alone and groups[shard] == groups[self._home] != NO_GROUP
 
     def _too_early(self, why: str, groups: Mapping[ShardId, GroupId]) -> ShardKVError | None:
-        """The home's group takes no such transactions: the keys would have to lie together."""
+        """Return the error for keys that span groups while two-phase commit is unsupported."""
         first, *others = sorted(self._shares, key=_given)
         for share in others:
             here, there = groups[first.part.shard], groups[share.part.shard]
@@ -321,13 +339,13 @@ class Coordinator:
                     f"shards belong to groups {here} and {there} (cross-group transactions are "
                     f"not available yet: {why})",
                 )
-        self._trouble = why  # they have come together meanwhile: the next attempt will see
+        self._trouble = why  # The shards are now in one group, which the next attempt will find.
         return None
 
     def _check_prepared(
         self, away: Sequence[ShardPart], replies: Sequence[Reply], tally: Tally
     ) -> tuple[bool, ShardKVError | None]:
-        """Whether all shards are prepared; if not, the error that ends it, if any does."""
+        """Return whether all participants are prepared, and any error that rules out a retry."""
         is_ready, error = True, None
         for share, reply in zip(away, replies, strict=True):
             if isinstance(reply, Answer) and reply.code is Code.OK:
@@ -338,9 +356,9 @@ class Coordinator:
         return is_ready, error
 
     def _refused(self, shares: Sequence[ShardPart], reply: Reply | None) -> ShardKVError | None:
-        """The caller's error for what was not done; None: it may be done by another attempt."""
+        """Return the caller's error for an aborted attempt, or None if it may be retried."""
         if reply is None:
-            return None  # and it has been told
+            return None  # The caller has already been given an error.
         if isinstance(reply, Unavailable | OutcomeUnknown):
             self._trouble = _text(reply)
             return None
@@ -365,7 +383,7 @@ class Coordinator:
         away: Sequence[ShardPart],
         tally: Tally,
     ) -> "Generator[Step, Any, Done | ShardKVError | None]":
-        """Send the `Commit`, and go by what the home says."""
+        """Send the `Commit`, and finish the transaction according to the home shard's response."""
         parts = tuple([share.part for share in here])
         others = tuple(sorted([share.part.shard for share in away]))
         commit = Decide(number, parts, others, self._left)
@@ -377,9 +395,10 @@ class Coordinator:
             if not isinstance(settled, Answer) or settled.code is not Code.OK:
                 yield Release(number)
                 if isinstance(settled, Answer) and settled.code is Code.GONE:
-                    # If a part still waits it was not done, or the home would know of it (W5).
+                    # A participant that is still prepared implies an abort. After a commit, the
+                    # home shard would still have the outcome (W5).
                     yield RunInBackground(_finish(number.id, away, done=False))
-                if isinstance(reply, NotAllowed):  # each copy of the `Commit` was refused
+                if isinstance(reply, NotAllowed):  # Every attempt of the `Commit` was denied.
                     return reply
                 return OutcomeUnknown(
                     "the home shard no longer knows whether the transaction committed"
@@ -387,7 +406,8 @@ class Coordinator:
             done = settled.facts == (1,)
         yield RunInBackground(_finish(number.id, away, done=done))
         if done and (not isinstance(reply, Answer) or reply.code is not Code.OK):
-            reply = yield commit._replace(seconds=self._left)  # the same again, for its answer
+            # Resend it to get the recorded result.
+            reply = yield commit._replace(seconds=self._left)
         yield Release(number)
         if not done:
             return self._refused(here, reply)
@@ -399,7 +419,7 @@ class Coordinator:
         return tally.done
 
     def _patiently(self, question: Decide | QueryOutcome) -> "Generator[Step, Any, Reply | None]":
-        """Ask the home until it answers. If the caller's time is over before, go on without it."""
+        """Wait for the home shard's response, continuing after the caller's deadline (W2)."""
         reply: Reply | None = yield question
         if reply is None:
             yield ReportResult(
@@ -414,7 +434,7 @@ class Coordinator:
 def _finish(
     transaction: TransactionId, away: Sequence[ShardPart], *, done: bool
 ) -> "Generator[Step, Any, None]":
-    """Tell the shards that were asked to prepare what became of it."""
+    """Send the outcome to the shards that were asked to prepare."""
     shards = tuple([share.part.shard for share in away])
     if not shards:
         return
@@ -424,19 +444,23 @@ def _finish(
 
 
 def _given(share: ShardPart) -> tuple[bool, tuple[int, ...], tuple[int, ...]]:
-    """Sorts shares as the caller gave them: by the first write, and after these by checks."""
+    """Sort key for the caller's order: parts by their first write, then read-only parts by
+    check.
+    """
     return not share.writes, share.writes, share.checks
 
 
 def _grows_old(check: Check) -> bool:
-    """Whether it asks for a state that every write to its key ends."""
+    """Return whether any write to the key would invalidate the check."""
     return check.kind is CheckKind.VALUE or (
         check.kind is CheckKind.VERSION and bool(check.operand)
     )
 
 
 def _text(error: ShardKVError) -> str:
-    """What stood in the way, without what it meant for the one step: that says nothing of the whole
-    transaction."""
+    """Return the cause in a step's error message, without that step's outcome.
+
+    The outcome of a single step says nothing about the transaction as a whole.
+    """
     text = str(error).removeprefix("the write may have been applied: ")
     return text.removesuffix(": nothing was done").removesuffix(": the write may have been applied")

@@ -1,10 +1,10 @@
-"""Callers of one client who want the same keys take turns.
+"""Per-key queues that serialize one client's contending transactions.
 
-Transactions that meet each other's locks, or find that another was faster, begin again. Where a
-hundred callers want ten keys most of them would lose most of the time, and some for ever. So who
-has lost once waits until all of its keys are free of others, and so does whoever comes to keys for
-which others wait. Who has its turn meets only other clients' transactions. Keys that nobody waits
-for cost a look-up each.
+A transaction restarts if it meets another's locks or loses a race. If a hundred callers contend for
+ten keys, most attempts would fail and some callers would starve. A transaction that has failed once
+therefore waits for its *turn*, until no other local transaction holds any of its keys. New
+transactions on such keys wait too. A transaction that has its turn conflicts only with other
+clients. An uncontended key costs one lookup.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 PASSED_MAX: Final = 16
-"""So often others may go first because their keys happen to be free. Then nobody takes these."""
+"""Number of times that a waiter may be overtaken before its keys are reserved for it."""
 
 
 class _Waiting:
@@ -24,37 +24,42 @@ class _Waiting:
 
 
 class KeyQueues:
-    """Who may go on, and who waits, the longest first."""
+    """Grants turns on sets of keys, to the longest waiter first."""
 
     def __init__(self) -> None:
-        self._taken: dict[bytes, Sequence[bytes]] = {}  # each with the turn that has it
+        self._taken: dict[bytes, Sequence[bytes]] = {}  # Maps each key to the turn that holds it.
         self._waiting: list[_Waiting] = []
 
     @property
     def are_taken(self) -> bool:
-        """Whether anybody has its turn at all."""
+        """Whether any turn is currently held."""
         return bool(self._taken)
 
     def is_wanted(self, keys: Sequence[bytes]) -> bool:
-        """Whether anybody has its turn at one of these keys."""
+        """Return whether a turn is held on any of these keys."""
         return any(key in self._taken for key in keys)
 
     async def enter(self, keys: Sequence[bytes]) -> Sequence[bytes]:
-        """Wait for the turn at all of them; returns what to `leave`. Whoever is cancelled meanwhile
-        has left, also if its turn came at that very moment."""
+        """Wait for a turn on all keys, and return the handle to pass to `leave`.
+
+        If the caller is cancelled, the turn is released, even if it was granted at that moment.
+        """
         one = _Waiting(tuple(dict.fromkeys(keys)), asyncio.get_running_loop().create_future())
         self._waiting.append(one)
         self._go_on()
         try:
             await one.turn
         except asyncio.CancelledError:
-            self.leave(one.keys)  # also if it has none: it may have kept them from others
+            self.leave(one.keys)  # Even without a turn, it may have reserved the keys.
             raise
         return one.keys
 
     def leave(self, keys: Sequence[bytes]) -> None:
-        """Let others have their turn. `keys` is what `enter` returned, that very object: who leaves
-        twice, since something failed in between, takes nobody else's turn away."""
+        """Release a turn.
+
+        `keys` must be the object that `enter` returned. It is compared by identity, so releasing
+        twice after a failure cannot release another caller's turn.
+        """
         for key in keys:
             if self._taken.get(key) is keys:
                 del self._taken[key]
@@ -62,11 +67,11 @@ class KeyQueues:
             self._go_on()
 
     def _go_on(self) -> None:
-        """Each whose keys are free has its turn now. Whoever was passed over too often keeps its
-        keys from others.
+        """Grant a turn to each waiter whose keys are free, and reserve keys for starved waiters.
 
-        A caller that gives up is over before its task has woken to say so. Until then it is still
-        among those that wait: it must be given no turn, or nobody would ever leave that."""
+        A cancelled waiter stays in the list until its task wakes up. It must not be granted a turn,
+        because that turn would never be released.
+        """
         kept: dict[bytes, None] = {}
         still: list[_Waiting] = []
         for one in self._waiting:

@@ -1,15 +1,15 @@
-"""Transactions that are written as a function: it reads, decides and writes, as if it were alone.
+"""Optimistic concurrency control for transactions that are written as functions.
 
     def move(t):
         t["a"], t["b"] = str(int(t["a"] or 0) - 5), str(int(t["b"] or 0) + 5)
 
-Nothing is locked while it runs. What it read is noted with its version, and what it writes is kept
-back. In the end one transaction checks all those versions, and does all the writes. If somebody was
-faster the function runs again, on what is there now. So it must do nothing but read and write by
-its `t`, or what may be done again.
+Nothing is locked while the function runs. Its reads are recorded with their versions, and its
+writes are buffered. At the end, one transaction validates all versions and applies all writes. If
+another client wrote one of the keys first, the function runs again on the new state. Its side
+effects outside `t` must therefore be safe to repeat.
 
-A function that fails may have read rows of different moments, which never were together. So what it
-read is checked then, too, and its error is raised only if it was no such thing.
+A function may raise because it read an inconsistent mix of states. Its reads are therefore
+validated in that case too, and the exception propagates only if they were consistent.
 """
 
 import asyncio
@@ -28,43 +28,45 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Question: TypeAlias = tuple[tuple[Checked, ...], tuple[Written, ...]]
-"""The checks and writes that end a run."""
+"""The checks and writes that commit an attempt."""
 
 PAUSE_SECONDS_MIN: Final = 0.002
 PAUSE_SECONDS_MAX: Final = 0.064
-"""Bounds of the first pause before a function runs again, and of the last. Who has lost often must
-not wait much longer than who has just come, or it would lose for ever."""
+"""The initial and maximum backoff before a function runs again.
+
+The maximum is low because a transaction that waited much longer than new arrivals would starve.
+"""
 
 
 class ReadWriteSet:
-    """What one run of a function has read and written (pure)."""
+    """The reads and buffered writes of one attempt. This class performs no I/O."""
 
     def __init__(self) -> None:
         self.rows: dict[bytes, Row] = {}
-        """As they were read from the store."""
+        """The rows as they were read from the store."""
         self._written: dict[bytes, Put | Delete] = {}
         self._is_over = False
 
     def end(self) -> None:
-        """The function has ended; whoever kept its `t` can do nothing with it."""
+        """Mark the attempt as finished, so that a retained `t` can no longer be used."""
         self._is_over = True
 
     def expect_open(self) -> None:
-        """Raises InvalidArgument after the end."""
+        """Raise `InvalidArgument` if the attempt has finished."""
         if self._is_over:
             raise InvalidArgument(
                 "this transaction has finished; use `t` only inside the transaction function"
             )
 
     def written(self, key: bytes) -> Put | Delete | None:
-        """What the function itself did to a key."""
+        """Return the attempt's own write to a key, or None."""
         return self._written.get(key)
 
     def put(self, key: object, value: object, ttl: float | Keep | None = None) -> None:
         self.expect_open()
         name, data = key_of(key), octets(value, "value")
         check_value(data)
-        ttl_ms(ttl)  # or it would be refused only at the end
+        ttl_ms(ttl)  # Validate it now rather than at commit.
         self._written[name] = Put(name, data, ttl=ttl)
 
     def delete(self, key: object) -> None:
@@ -74,7 +76,7 @@ class ReadWriteSet:
 
     @property
     def checks(self) -> tuple[Checked, ...]:
-        """That all is still as it was read."""
+        """Checks that every key that was read still has the same version."""
         return tuple([Version(key, row.version) for key, row in self.rows.items()])
 
     @property
@@ -83,21 +85,21 @@ class ReadWriteSet:
 
     @property
     def keys(self) -> tuple[bytes, ...]:
-        """All that it has read or written."""
+        """All keys that were read or written."""
         return tuple({**dict.fromkeys(self.rows), **dict.fromkeys(self._written)})
 
     @property
     def is_one_row(self) -> bool:
-        """Whether it has read a single row, which is of one moment, and has written nothing."""
+        """Whether the attempt read at most one key and wrote none, and so needs no validation."""
         return len(self.rows) <= 1 and not self._written
 
 
 class RetryPolicy:
-    """How often a function may run again, and after which pauses (pure).
+    """The deadline and backoff for the attempts of an operation. This class performs no I/O.
 
     Args:
-        clock: Loop seconds.
-        deadline: When it may not begin again.
+        clock: Returns the loop time in seconds.
+        deadline: The time after which no new attempt starts.
     """
 
     def __init__(self, clock: Callable[[], float], deadline: float, rng: Random) -> None:
@@ -106,19 +108,24 @@ class RetryPolicy:
         self._rng = rng
         self._lost = 0
         self.turn: Sequence[bytes] = ()
-        """Where it has its turn: what `LockWorkload.leave` takes. The loop itself notes it: a
-        caller in another thread may be interrupted before it hears of it."""
+        """The turn that is currently held, for `KeyQueues.leave`.
+
+        It is set on the loop, because a caller in another thread may be interrupted before it
+        receives the turn.
+        """
 
     @property
     def left(self) -> float:
-        """Seconds until the deadline; a little where it is over: who has come so far may end."""
+        """The seconds until the deadline, but at least 0.05 so that a started attempt can
+        finish.
+        """
         return max(0.05, self._deadline - self._clock())
 
     def pause(self) -> float:
-        """How long to wait before the next one.
+        """Return the backoff before the next attempt.
 
         Raises:
-            Unavailable: the time is over.
+            Unavailable: The deadline would pass first.
         """
         bound = min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2 ** min(self._lost, 16))
         self._lost += 1
@@ -132,9 +139,10 @@ class RetryPolicy:
 
 
 class Transaction:
-    """What a function for asyncio reads and writes by.
+    """The argument of a `Store.transact` function, through which it reads and writes keys.
 
-    `await t[key]` is the key's value, None if it is absent. `t[key] = ...` and `del t[key]` write.
+    `await t[key]` returns the key's value, or None if the key does not exist. `t[key] = value` and
+    `del t[key]` buffer a write until the commit. The object is valid only inside the function.
     """
 
     __iter__ = None
@@ -144,7 +152,10 @@ class Transaction:
         self.notes = ReadWriteSet()
 
     async def get(self, key: bytes | str, default: Any = None) -> Any:
-        """The key's value, after what the function wrote itself; `default` where it is absent."""
+        """Return the value of a key, or `default` if it does not exist.
+
+        The result reflects the transaction's own earlier writes.
+        """
         notes = self.notes
         notes.expect_open()
         name = key_of(key)
@@ -154,7 +165,7 @@ class Transaction:
         if name not in notes.rows:
             row = await self._read(name)
             notes.expect_open()
-            notes.rows.setdefault(name, row)  # two may have read it at once: the first one counts
+            notes.rows.setdefault(name, row)  # Of two concurrent reads, the first one counts.
         value = notes.rows[name].value
         return default if value is None else value
 
@@ -168,14 +179,20 @@ class Transaction:
         self.notes.delete(key)
 
     def put(self, key: bytes | str, value: bytes | str, *, ttl: float | Keep | None = None) -> None:
-        """As `t[key] = value`; the key ends by itself after `ttl` seconds."""
+        """Set the value of a key when the transaction commits, like `t[key] = value`.
+
+        Args:
+            key: The key to write.
+            value: The new value.
+            ttl: The key's new TTL in seconds. None removes the TTL, and `KEEP` leaves it unchanged.
+        """
         self.notes.put(key, value, ttl)
 
 
 async def transact(
     clerk: "Clerk", function: Callable[[Transaction], Awaitable[T]], timeout: float | None
 ) -> T:
-    """Run the function until nobody interfered; see `Clerk.transact`."""
+    """Run the function until it commits without a conflict. See `Clerk.transact`."""
     trials = clerk.trials(timeout)
     try:
         while True:
@@ -184,7 +201,7 @@ async def transact(
             try:
                 result = await _running(function(transaction))
             except ShardKVError:
-                raise  # the store's own word: it was not about what the rows say
+                raise  # Store errors are not caused by inconsistent reads, so do not validate them.
             except Exception as error:
                 failure = error
             finally:
@@ -200,7 +217,7 @@ async def transact(
 
 
 def _running(given: Awaitable[T]) -> Awaitable[T]:
-    """What a function returned. Raises InvalidArgument if it was a plain one."""
+    """Return the function's result, or raise `InvalidArgument` if it is not awaitable."""
     found: object = given
     if not isinstance(found, Awaitable):
         raise InvalidArgument(
@@ -210,8 +227,10 @@ def _running(given: Awaitable[T]) -> Awaitable[T]:
 
 
 def build_commit(notes: ReadWriteSet, failure: Exception | None) -> Question | None:
-    """The checks and writes of the transaction that ends a run; None if there is nothing to ask. A
-    function that failed writes nothing."""
+    """Return the checks and writes that commit an attempt, or None if no commit is needed.
+
+    The writes of a function that raised are dropped.
+    """
     writes = notes.writes if failure is None else ()
     if notes.is_one_row or not (notes.rows or writes):
         return None
@@ -219,8 +238,10 @@ def build_commit(notes: ReadWriteSet, failure: Exception | None) -> Question | N
 
 
 async def try_commit(clerk: "Clerk", question: Question, trials: RetryPolicy) -> bool:
-    """Whether all that was read is still so; then all writes are done. Whoever has not waited for
-    its turn lets those go first who wait for its keys."""
+    """Try to commit an attempt, and return whether it succeeded.
+
+    An attempt without a turn yields to local transactions that have queued for its keys.
+    """
     checks, writes = question
     if not trials.turn and clerk.turns.is_wanted([_name(each.key) for each in (*checks, *writes)]):
         return False
@@ -232,13 +253,13 @@ async def try_commit(clerk: "Clerk", question: Question, trials: RetryPolicy) ->
 
 
 async def next_turn(clerk: "Clerk", keys: Sequence[bytes], trials: RetryPolicy) -> None:
-    """After a run in vain: wait until the function may run again, now with the turn at its keys.
+    """After a conflict, wait until the function may run again with a turn on its keys.
 
     Raises:
-        Unavailable: the time is over.
+        Unavailable: The deadline has passed.
     """
     seconds = trials.pause()
-    if trials.turn and set(keys) <= set(trials.turn):  # another client was faster
+    if trials.turn and set(keys) <= set(trials.turn):  # The conflict was with another client.
         await asyncio.sleep(seconds)
         return
     clerk.turns.leave(trials.turn)
@@ -253,7 +274,7 @@ async def next_turn(clerk: "Clerk", keys: Sequence[bytes], trials: RetryPolicy) 
 
 
 async def leave_turn(clerk: "Clerk", trials: RetryPolicy) -> None:
-    """Let others have their turn: for functions that run in another thread."""
+    """Release the turn of a function that runs in another thread."""
     clerk.turns.leave(trials.turn)
 
 

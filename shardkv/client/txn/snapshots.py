@@ -1,25 +1,23 @@
-"""Several rows as they are at one instant, in the cheapest way that will do.
+"""Consistent multi-key reads, using the cheapest of three strategies that works.
 
-**One group has all the keys**: a leader reads all of a frame at once, after one barrier. So nothing
-has to be locked or logged.
+1. **One group serves all keys.** Its leader reads a whole frame at once, after one read barrier, so
+   nothing is locked or logged.
+2. **The keys span groups, or their values do not fit in one reply.** The client reads them, and
+   then validates all versions in one transaction.
+3. **Validation keeps failing because the keys change too often.** The client locks them first, for
+   a few milliseconds (`LockedSnapshot`). Every shard except the home shard prepares a part that
+   checks only whether its keys exist, which blocks writers but not readers. The client then reads
+   all rows, and the `Commit` validates the versions of the home shard's keys. At that instant, all
+   rows are as they were read.
 
-**Several groups have them**, or their values do not fit into one reply: they are read, and then one
-transaction checks that all of them are still so.
+If a key in the home shard is written faster than it can be read and validated, the last step never
+succeeds. A second transaction then locks the home shard's keys (`HomeShardLock`). It has a
+different home shard and is never committed. Correctness does not depend on it: if it is resolved
+early, a check fails and the snapshot restarts.
 
-**They change all the time**, so that this is never true: they are locked first, for a few
-milliseconds (`LockedSnapshot`, which is pure). Every shard but the home prepares a part that only
-checks whether its keys are there, whatever their values are. While it holds them nobody can change
-them, and everybody can read them. Then all rows are read, and the `Commit` checks the few of the
-home by their versions. So at that instant all is as it was read.
-
-If a key of the home is written faster than it can be read and checked, that check is never true.
-Then another transaction holds the home's keys still meanwhile (`HomeShardLock`). Another shard is
-its home, which is never asked to commit it. The snapshot does not rely on it: should somebody
-settle it early, a check is false, and the snapshot begins anew.
-
-No other coordinator waits while it holds locks: these do, for shards whose keys others are about to
-write. Nobody waits for them in turn. Whoever meets one of their locks with a lock in hand lets go
-of everything; and their own locks do not exclude each other.
+These are the only coordinators that wait while holding locks, namely for shards that other
+transactions are about to write. This cannot deadlock, because a transaction that meets a snapshot's
+lock releases all of its own, and snapshot locks do not exclude each other.
 """
 
 import asyncio
@@ -76,9 +74,9 @@ CALL_SECONDS: Final = 1.0
 
 READS_AT_ONCE: Final = 32
 LOST_MAX: Final = 2
-"""After so many snapshots in vain, since rows had changed, the next one locks them first."""
+"""Number of failed validations after which a snapshot locks its keys first."""
 _IN_VAIN: Final = (CheckFailed, OutcomeUnknown, SessionError)
-"""A snapshot writes nothing: whether its checks were made matters to nobody."""
+"""Errors after which a snapshot is retried. It writes nothing, so unknown outcomes are harmless."""
 
 
 async def snapshot(
@@ -88,7 +86,7 @@ async def snapshot(
     keys: Sequence[bytes],
     timeout: float | None,
 ) -> Sequence[Row]:
-    """See `Clerk.snapshot`. The first three are one clerk, and two of its engines."""
+    """Implement `Clerk.snapshot`. `operations` and `transactions` are engines of `clerk`."""
     trials, lost = clerk.trials(timeout), 0
     network, routing = operations.network, await operations.routing(trials.left)
     loop = asyncio.get_running_loop()
@@ -113,7 +111,7 @@ async def snapshot(
 
 
 async def _read_all(clerk: "Clerk", keys: Sequence[bytes], trials: RetryPolicy) -> list[Row]:
-    """Some at a time, so that no more is held in memory than a snapshot may have."""
+    """Read the keys a few at a time, so that memory use stays within the snapshot size limit."""
     found: list[Row] = []
     for at in range(0, len(keys), READS_AT_ONCE):
         some = keys[at : at + READS_AT_ONCE]
@@ -127,26 +125,26 @@ async def _read_all(clerk: "Clerk", keys: Sequence[bytes], trials: RetryPolicy) 
 
 
 def _expect_no_file(keys: Sequence[bytes], rows: Sequence[Row]) -> None:
-    """Raises IsAFile."""
+    """Raise `IsAFile` if any row is the head of a file."""
     for key, row in zip(keys, rows, strict=True):
         if is_head(row.value):
             raise IsAFile(key)
 
 
 class IncompleteReason(Enum):
-    """Why one frame has not brought all rows."""
+    """The reason why a single frame did not return all rows."""
 
-    APART = auto()  # and will not: several groups have them, or they are too long together
-    LATER = auto()  # the group did not answer so
+    APART = auto()  # It never will: the keys span groups, or their values are too large.
+    LATER = auto()  # A transient failure.
 
 
 async def read_together(
     network: Network, routing: Routing, keys: Sequence[bytes], until: float
 ) -> list[Row] | IncompleteReason:
-    """The rows of these keys, all of one instant.
+    """Read the keys at a single point in time with one frame, or return why that failed.
 
     Args:
-        until: In loop seconds.
+        until: The deadline in loop time.
     """
     loop = asyncio.get_running_loop()
     view = await network.view(False, False)
@@ -180,22 +178,22 @@ async def read_together(
             return IncompleteReason.APART
         if LOCKED not in reply.results:
             return IncompleteReason.LATER
-        await asyncio.sleep(pause)  # and then all of them again: they must be of one instant
+        await asyncio.sleep(pause)  # Then read all keys again, so that they are from one instant.
         pause = min(2 * pause, LOCKED_SECONDS_MAX)
     return IncompleteReason.LATER
 
 
 TURNS: Final = 40
-"""How often a shard is asked that others were about to write to. They are done in milliseconds."""
+"""Number of attempts to prepare a shard that others have locked, usually for milliseconds."""
 TURN_SECONDS: Final = 0.004
 STILL_SECONDS: Final = 1.0
-"""How long the home's keys are held at a time. After two seconds their leader would ask."""
+"""How long the home shard's keys stay locked. After 2 seconds, their leader would resolve it."""
 
 Read = Callable[[], Awaitable[Sequence[Row]]]
 
 
 class _WaitingCoordinator(Coordinator):
-    """Locks keys that are merely checked, and waits for whoever is about to write them."""
+    """A coordinator that takes only read locks, and waits for writers instead of aborting."""
 
     def __init__(self, shares: Sequence[ShardPart], **more: Any) -> None:
         super().__init__(shares, (), **more)
@@ -203,7 +201,7 @@ class _WaitingCoordinator(Coordinator):
 
     @property
     def wanted(self) -> tuple[bytes, ...]:
-        return ()  # it waits for others anyway, and for so many keys it would wait long
+        return ()  # It already waits for writers, and queuing for so many keys would take long.
 
     def _prepare(
         self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
@@ -235,11 +233,13 @@ class _WaitingCoordinator(Coordinator):
 
 
 class LockedSnapshot(_WaitingCoordinator):
-    """Args:
-    keys: Each once.
-    seen: Their rows, as they were read last: whether they are there.
-    read: Reads them all, in this order.
-    more: What `Coordinator` takes besides.
+    """A coordinator that reads keys while they are locked. This class performs no I/O.
+
+    Args:
+        keys: The keys, without duplicates.
+        seen: The rows from the last read, which determine whether each key exists.
+        read: Reads all keys, in this order.
+        more: Further arguments for `Coordinator`.
     """
 
     def __init__(
@@ -253,12 +253,12 @@ class LockedSnapshot(_WaitingCoordinator):
         self._keys = keys
         self._read = read
         self.rows: Sequence[Row] = ()
-        """What was read last."""
+        """The rows from the last read."""
 
     def still(
         self, nshards: int, meanwhile: Callable[[], Awaitable[object]], **more: Any
     ) -> "HomeShardLock":
-        """What keeps the keys of its home as they are while it is tried again."""
+        """Return a coordinator that locks the home shard's keys while `meanwhile` retries."""
         home = self._shares[0]
         other = self._shares[1].part.shard if len(self._shares) > 1 else None
         if other is None:
@@ -289,13 +289,13 @@ class LockedSnapshot(_WaitingCoordinator):
 
 
 class HomeShardLock(_WaitingCoordinator):
-    """Locks some keys of one shard while something is done, and then lets go of them.
+    """Locks keys in one shard while a callback runs, and then aborts to release them.
 
     Args:
-        home: What to hold.
-        other: The shard that would decide; it is asked for a number alone.
-        meanwhile: What is done.
-        more: What `Coordinator` takes besides.
+        home: The keys to lock.
+        other: This transaction's nominal home shard, which only provides its ID.
+        meanwhile: The callback.
+        more: Further arguments for `Coordinator`.
     """
 
     def __init__(
@@ -316,7 +316,7 @@ class HomeShardLock(_WaitingCoordinator):
         tally: Tally,
     ) -> "Generator[Step, Any, Done | ShardKVError | None]":
         outcome = yield Await(self._meanwhile)
-        yield Release(number)  # W1: no `Commit` was sent under it, and none will be
+        yield Release(number)  # W1: no `Commit` was sent with this ID, and none will be.
         yield RunInBackground(_let_go(number.id, home=away[0].part.shard))
         return self._refused(away, outcome) if isinstance(outcome, ShardKVError) else tally.done
 

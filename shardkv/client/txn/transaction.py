@@ -1,12 +1,11 @@
-"""One transaction: what its caller gives, what of it each shard is sent, and what is answered.
+"""Transaction validation, partitioning by shard, and the pending operations of two-phase commit.
 
-A caller gives checks and writes in one order, over any keys. Groups take them by shard, and answer
-about those that they were given. Here the two are brought together: `split_by_shard` one way,
-`Tally` back.
+A caller lists checks and writes over any keys in a single order. Groups receive them by shard, and
+respond only about those they received. `split_by_shard` partitions them, and `Tally` restores the
+caller's order.
 
-What callers give is checked, not believed. Its fields are taken out as `Any`: where this is
-compiled, to read one by its own type would end in a TypeError of the compiler's if it is of
-another, and not in `InvalidArgument`.
+The caller's arguments are validated at run time. Their fields are read as `Any`, because in
+compiled code a typed read of a mistyped field would raise `TypeError` instead of `InvalidArgument`.
 """
 
 import asyncio
@@ -51,13 +50,13 @@ from shardkv.types import Answer, Append, Code, Delete, Put
 T = TypeVar("T")
 
 Write: TypeAlias = BatchWrite | Addition
-_PUT: Final = Op.PUT  # to look it up in the enum takes 60 ns
+_PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
 _FACTS: Final = 3
-"""Of an `Addition` in an answer; any other write has one."""
+"""Number of facts per `Addition` in a response. Any other write has one."""
 
 
 class ShardPart(NamedTuple):
-    """What is checked and written in one shard, and where each stood in what the caller gave."""
+    """The checks and writes for one shard, and their indexes in the caller's lists."""
 
     part: Part
     checks: tuple[int, ...]
@@ -65,13 +64,13 @@ class ShardPart(NamedTuple):
 
 
 _Placed: TypeAlias = tuple[list[Check], list[int], list[Write], list[int]]
-"""Checks and writes of one shard, each with its place in what the caller gave."""
+"""The checks and writes for one shard, each with its index in the caller's list."""
 
 
 def split_by_shard(
     checks: Sequence[Check], writes: Sequence[Write], routing: Routing
 ) -> tuple[ShardPart, ...]:
-    """One share a shard, the highest first: that one is the transaction's home."""
+    """Partition a transaction by shard. The highest shard comes first and is the home shard."""
     placed: dict[ShardId, _Placed] = {}
     for at, check in enumerate(checks):
         shard = routing(check[1])
@@ -92,7 +91,7 @@ def split_by_shard(
 
 
 class Tally:
-    """Gathers what groups said about the writes of one transaction."""
+    """Collects the groups' results for the writes of one transaction."""
 
     def __init__(self, writes: Sequence[Write]) -> None:
         self._writes = writes
@@ -100,7 +99,7 @@ class Tally:
         self._numbers: list[int | None] = [None] * len(writes)
 
     def note(self, shares: Iterable[ShardPart], facts: Sequence[int]) -> None:
-        """The facts of an OK that answers for these shares, in this order."""
+        """Record the facts of an OK response that covers these parts, in this order."""
         at = 0
         for share in shares:
             for place in share.writes:
@@ -114,12 +113,12 @@ class Tally:
 
     @property
     def done(self) -> Done:
-        """What the caller gets."""
+        """The result for the caller."""
         return Done(tuple(self._versions), tuple(self._numbers))
 
 
 def refusal(shares: Iterable[ShardPart], answer: Answer) -> Answer:
-    """A refusal about these shares, by the check's or the write's place in what the caller gave."""
+    """Translate the check or write index in a rejection to its index in the caller's list."""
     code, facts = answer
     if code is Code.CHECK_FAILED:
         places = [place for share in shares for place in share.checks]
@@ -134,7 +133,7 @@ Unnumbered: TypeAlias = Commit | Finish | Settle | Forget
 
 
 class TransactionPending(Pending):
-    """A transaction that one group may do whole. Its `shard` is its home."""
+    """A transaction that one group may be able to commit alone. `shard` is its home shard."""
 
     __slots__ = ("checks", "held_up", "is_done", "shares", "together_in", "writes")
 
@@ -145,8 +144,10 @@ class TransactionPending(Pending):
         writes: tuple[Write, ...],
         length: int | None = None,
     ) -> None:
-        """Args:
-        length: Of all keys and values together, where that is known.
+        """Create a pending transaction.
+
+        Args:
+            length: The total size of the keys and values, if it has already been validated.
         """
         if length is None:
             length = check_transaction([Part(NO_SHARD, checks, writes)])
@@ -154,9 +155,10 @@ class TransactionPending(Pending):
         self.checks = checks
         self.writes = writes
         self.shares: tuple[ShardPart, ...] = ()
-        self.held_up = ""  # why its group did not take this one when it was tried last
-        self.together_in: ShardConfig | None = None  # one that has all its keys in one group
-        self.is_done = False  # its home has said so, and not yet with which versions
+        self.held_up = ""  # Why the group rejected the last attempt.
+        # A configuration in which one group has all keys.
+        self.together_in: ShardConfig | None = None
+        self.is_done = False  # Known to have committed, but the versions are not known yet.
         self.size = OPERATION_OVERHEAD_BYTES * (len(checks) + len(writes)) + length
 
     def place(self, routing: Routing) -> ShardId:
@@ -164,11 +166,11 @@ class TransactionPending(Pending):
         return self.shares[0].part.shard
 
     def arranged(self, owner: Callable[[ShardId], GroupId]) -> Sequence[ShardPart]:
-        """Its shares, the one first whose shard is to be the home if several groups have them.
+        """Return the parts for two-phase commit, with the home shard first.
 
-        Any would do. But if all transactions of a client that concern two groups have their homes
-        in the same one, they all prepare in one group and commit in the other: so those that go on
-        together stay together, and share their frames, entries and syncs.
+        Any shard could be the home. But if all of a client's transactions over two groups choose
+        the same home group, they all prepare in one group and commit in the other. Concurrent
+        transactions then stay in step and share frames, log entries and fsyncs.
         """
         home = max(self.shares, key=lambda share: (owner(share.part.shard), share.part.shard))
         return (home, *[share for share in self.shares if share is not home])
@@ -188,8 +190,10 @@ class TransactionPending(Pending):
 
 
 class ControlPending(Pending):
-    """A command that needs no number of its own, or has one: the same bytes, until it is answered.
-    What is answered is the group's `Answer`, also where that is a refusal."""
+    """A command that already has an ID or needs none, and is retried with identical bytes.
+
+    Its result is the group's `Answer`, even if that is a rejection.
+    """
 
     __slots__ = ("body", "command")
 
@@ -212,24 +216,23 @@ class ControlPending(Pending):
 
 
 class CommitPending(ControlPending):
-    """The `Commit` of a transaction over several groups. It stays on its way when the time is over
-    for which its caller, or a later step, waits."""
+    """The `Commit` of a cross-group transaction. It stays in flight after a step times out."""
 
     __slots__ = ("impatient",)
 
     def __init__(self, future: "asyncio.Future[Any]", command: Commit) -> None:
         super().__init__(future, command)
-        self.impatient: Callable[[], None] | None = None  # called when that time is over
+        self.impatient: Callable[[], None] | None = None  # Called when the step times out.
 
 
 class FinishPending(ControlPending):
-    """What unlocks keys, from a client whose caller has its answer already."""
+    """A `Finish`, which unlocks keys after the caller has received its result."""
 
     __slots__ = ()
 
 
 class PreparePending(Pending):
-    """A `Prepare`: a write, to its shard, under a number of the client's session there."""
+    """A `Prepare`, which is deduplicated like a write by the client's session in its shard."""
 
     __slots__ = ("home_floor", "id", "part")
 
@@ -271,8 +274,11 @@ class PreparePending(Pending):
 
 
 class NumberPending(Pending):
-    """A number of the client's session in a transaction's home. It is never sent itself: what is
-    sent under it are `Commit` and `Settle`. It counts as waited for until it is released."""
+    """A sequence number in the home shard's session, which serves as the transaction ID.
+
+    It is never sent itself, but `Commit` and `Settle` use it. It stays outstanding until it is
+    released.
+    """
 
     __slots__ = ()
 
@@ -282,7 +288,7 @@ class NumberPending(Pending):
 
 
 def _size_of(part: Part) -> int:
-    """How much it adds to a frame."""
+    """Return the number of bytes that a part adds to a frame."""
     _, checks, writes = part
     size = OPERATION_OVERHEAD_BYTES * (len(checks) + len(writes))
     for _, key, operand in checks:
@@ -293,7 +299,7 @@ def _size_of(part: Part) -> int:
 
 
 def shards_of(pending: Pending) -> Sequence[ShardId]:
-    """Those of which a reply tells the epochs."""
+    """Return the shards whose epochs the reply to this operation contains."""
     if isinstance(pending, TransactionPending):
         return [share.part.shard for share in pending.shares]
     if isinstance(pending, ControlPending) and isinstance(pending.command, Commit):
@@ -302,9 +308,11 @@ def shards_of(pending: Pending) -> Sequence[ShardId]:
 
 
 class HomedPending(TransactionPending):
-    """A transaction with the shard of the key `anchor` as its home. What is merely checked there is
-    then never locked: a key that many wait for, as that of a lock, stays free to be read, renewed
-    and deleted, whatever becomes of the other groups."""
+    """A transaction whose home shard is that of the key `anchor`.
+
+    Keys that are only checked in the home shard are never locked. A contended key, such as a lock's
+    claim, can therefore be read, renewed and deleted even if the other groups fail.
+    """
 
     __slots__ = ("anchor",)
 
@@ -329,7 +337,7 @@ class HomedPending(TransactionPending):
         return self.shares
 
 
-# What callers give
+# Argument validation
 
 _SINGLE: Final = (Version, Value, AtLeast, Put, Append, Delete, Add)
 
@@ -338,7 +346,8 @@ def listed(given: Iterable[T], what: str) -> tuple[T, ...]:
     """Return the checks or writes in a collection.
 
     Raises:
-        InvalidArgument: It is a single string, check or write, which would be taken apart.
+        InvalidArgument: The argument is a single string, check or write, which would be iterated
+            field by field.
     """
     if type(given) is list:
         return tuple(given)
@@ -348,7 +357,7 @@ def listed(given: Iterable[T], what: str) -> tuple[T, ...]:
 
 
 def checked(at: int, check: Checked) -> Check:
-    """Check `at` of a transaction, as it travels. Raises InvalidArgument."""
+    """Convert the check at index `at` to its wire form, or raise `InvalidArgument`."""
     fields: Any = check
     match check:
         case Version():
@@ -367,10 +376,10 @@ def checked(at: int, check: Checked) -> Check:
 
 
 def written(at: int, write: Written) -> Write:
-    """Write `at` of a transaction, as it travels. Raises InvalidArgument."""
+    """Convert the write at index `at` to its wire form, or raise `InvalidArgument`."""
     fields: Any = write
     try:
-        if type(write) is Put:  # most are
+        if type(write) is Put:  # Fast path for the common case.
             key, value, if_version, ttl = fields
             content = octets(value, "value")
             if content.startswith(HEAD):
@@ -386,7 +395,7 @@ def written(at: int, write: Written) -> Write:
             case Put() | Append():
                 key, value, if_version, ttl = fields
                 return BatchWrite(
-                    # Asked of `fields`: of `write` mypyc holds it for known that it is no `Put`.
+                    # Test `fields`, because mypyc assumes that `write` cannot be a `Put` here.
                     Op.APPEND if isinstance(fields, Append) else Op.PUT,
                     octets(key, "key"),
                     octets(value, "value"),
@@ -409,7 +418,7 @@ def written(at: int, write: Written) -> Write:
 
 
 def whole(number: object) -> int:
-    """A whole number of 63 bits and a sign. Raises InvalidArgument."""
+    """Return an integer whose magnitude fits in 63 bits, or raise `InvalidArgument`."""
     if type(number) is int and -INTEGER_MAX <= number <= INTEGER_MAX:
         return number
     shown = number if type(number) is int else type(number).__name__
@@ -421,6 +430,6 @@ def whole(number: object) -> int:
 def transaction(
     future: "asyncio.Future[Any]", checks: Sequence[Check], writes: Sequence[Write]
 ) -> TransactionPending:
-    """One that was not sent yet. Raises InvalidArgument."""
+    """Build a pending transaction. Raise `InvalidArgument` if it exceeds a limit."""
     length = check_transaction([Part(ShardId(0), tuple(checks), tuple(writes))])
     return TransactionPending(future, tuple(checks), tuple(writes), length)

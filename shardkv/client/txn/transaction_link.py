@@ -1,18 +1,19 @@
-"""Transactions of one clerk on their way to one group, in frames of their own.
+"""Links that send one client's transactions to one group, in frames of their own.
 
-Those over several groups take three steps, and a step costs its group about the same whether it
-comes alone or with a hundred others. So callers that are answered together should stay together:
+A cross-group transaction takes three steps, and a step costs its group about the same whether it
+arrives alone or with a hundred others. The link therefore keeps concurrent callers in step:
 
-- One frame is away at a time, and what comes meanwhile leaves with the next.
-- All transactions over the same two groups prepare in the one and commit in the other
-  (`TransactionPending.arranged`). So they never wait for each other's other steps.
-- What unlocks keys waits for some turns of the loop, since its caller has its answer already. If
-  this goes on at once, its next transaction prepares in the same frame. Where nothing comes it
-  leaves alone, and then it is in nobody's way.
-- Who has met a lock, and begun again, would go between two crowds from then on, and double the
-  number of frames. So a few wait for the next crowd, for a round at most, and go on with it.
+- One frame is in flight at a time, and operations that arrive meanwhile go in the next one.
+- All transactions over the same two groups prepare in one and commit in the other
+  (`TransactionPending.arranged`), so they never wait behind each other's other steps.
+- A `Finish`, which unlocks keys, is delayed for a few event loop iterations, because its caller
+  already has its result. If the caller immediately starts another transaction, that `Prepare`
+  shares the frame. Otherwise the `Finish` is sent alone and delays nothing.
+- A transaction that restarted after meeting a lock would fall between two large batches from then
+  on, and double the number of frames. A small batch therefore waits for the next large one, for at
+  most one round.
 
-With a hundred callers that is two frames for a hundred transactions, where it were fifteen.
+With 100 callers, this needs 2 frames per 100 transactions instead of 15.
 """
 
 from collections.abc import Sequence
@@ -29,38 +30,39 @@ from shardkv.limits import RETRY_SECONDS
 from shardkv.protocol.kv import KV_2, TOO_EARLY, Reply
 
 AT_ONCE: Final = 3
-"""Frames that leave beside each other where others may wait for what they do, as for the end of a
-lock."""
+"""Number of frames sent concurrently if others may be waiting on them, as for a lock release."""
 
 
 class TransactionLink(LeaderLink):
-    """Args:
-    method: What the frames travel by. A node that does not know it refuses them whole.
+    """A leader link for commands that need a newer RPC method.
+
+    Args:
+        method: The RPC method. A node that does not support it rejects the whole frame.
     """
 
     def __init__(self, *args: Any, method: str, **more: Any) -> None:
         super().__init__(*args, **more)
         self.method = method
         self.held_up = ""
-        """Why the group takes no such frames at all. (`trouble` changes with each redirection.)"""
+        """Why the group rejects all such frames. Unlike `trouble`, redirects do not change it."""
         self.takes = False
-        """Whether it has taken one."""
+        """Whether the group has accepted such a frame."""
         self._held_up_at = 0.0
 
     @property
     def recently_held_up(self) -> str:
-        """`held_up` if the group said so recently enough to explain a timeout, and "" otherwise."""
+        """`held_up` if it is recent enough to explain a timeout, and "" otherwise."""
         return self.held_up if self._loop.time() - self._held_up_at < TROUBLE_SECONDS else ""
 
     def _may_pipeline(self) -> bool:
-        """What others wait for must not be held up by whatever came before."""
+        """Pipeline eagerly, so that operations which others wait for are not queued."""
         if self.method != KV_2 and self._frames < AT_ONCE:
             return True
         return super()._may_pipeline()
 
     def _on_results(self, to: Address, batch: list[Pending], reply: Reply) -> None:
         if any(map(reveals_state, reply.results)):
-            # Else the group may only have said who has the shard: that it says at any level.
+            # Otherwise the results may only be redirects, which a group sends at any feature level.
             self.held_up = ""
             self.takes = True
         super()._on_results(to, batch, reply)
@@ -79,7 +81,8 @@ class TransactionLink(LeaderLink):
         self.held_up = self.trouble
         self._held_up_at = self._loop.time()
         self._again(batch)
-        if refusal.code == TOO_EARLY:  # of the leader: nobody else would say anything else
+        # The leader sent this, so no other member would respond differently.
+        if refusal.code == TOO_EARLY:
             self._wait(RETRY_SECONDS)
         else:
             self._next_member(to)
@@ -97,25 +100,27 @@ class TransactionLink(LeaderLink):
 
 
 PATIENT_TURNS: Final = 3
-"""So many turns of the loop what unlocks keys waits for company: a caller that goes on at once has
-asked for more by then."""
+"""Number of event loop iterations for which a `Finish` waits to be batched.
+
+A caller that continues immediately has submitted its next operation by then.
+"""
 
 ROUND_SECONDS_MAX: Final = 0.05
 FEW: Final = 4
-"""A frame with less than this part of the last one's operations carries a few."""
+"""A batch is small if the previous one was more than this many times as large."""
 ROUND: Final = 2.5
-"""Answers that a transaction takes from one `Prepare` to the next, and a little more."""
+"""Round trips from one `Prepare` of a caller to its next, with some margin."""
 
 
 class ControlLink(TransactionLink):
-    """Args: as a `TransactionLink`'s."""
+    """The link for two-phase commit steps. It takes the same arguments as `TransactionLink`."""
 
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
-        self._patient: list[Pending] = []  # what unlocks keys, and goes with the next frame
-        self._unheeded = 0  # frames that are away with nothing else
-        self._crowd = 0  # operations of the last frame
-        self._round_seconds = 0.0  # from one step of a transaction here to the next one's
+        self._patient: list[Pending] = []  # `Finish` commands that wait for the next frame.
+        self._unheeded = 0  # Frames in flight that contain only those.
+        self._crowd = 0  # Number of operations in the last frame.
+        self._round_seconds = 0.0  # Expected time between two large batches.
 
     def put(self, pending: Pending) -> None:
         if type(pending) is not FinishPending or pending.sent:
@@ -126,7 +131,7 @@ class ControlLink(TransactionLink):
         self._patient.append(pending)
 
     def _hurry(self, turns: int) -> None:
-        """Nothing else has left for so many turns."""
+        """Send the waiting `Finish` commands if no frame takes them within `turns` iterations."""
         if self._patient:
             if turns:
                 self._loop.call_soon(self._hurry, turns - 1)
@@ -135,7 +140,9 @@ class ControlLink(TransactionLink):
                 self._kick()
 
     def _gather(self) -> None:
-        """What unlocks keys goes before all that waits: that may need these very keys."""
+        """Move the `Finish` commands to the front, because queued operations may need their
+        keys.
+        """
         self._queue.extendleft(reversed(self._patient))
         self._patient.clear()
 
@@ -158,8 +165,10 @@ class ControlLink(TransactionLink):
             self._unheeded -= _is_unheeded(batch)
 
     def _may_send(self) -> bool:
-        """A few do not go between two crowds: they join the next, if it comes about when it should.
-        Who has locked keys, and is about to commit, never waits for that."""
+        """Delay a small batch until the next large one is due, unless it contains a `Commit`.
+
+        A `Commit` is never delayed, because its transaction holds locks.
+        """
         few = len(self._queue) < self._crowd // FEW
         if few and not [one for one in self._queue if type(one) is CommitPending]:
             return self._is_due(self._round_seconds) and super()._may_send()
@@ -176,7 +185,7 @@ class ControlLink(TransactionLink):
 
 
 def _is_unheeded(batch: Sequence[Pending]) -> bool:
-    """Whether no caller waits for what a frame carries."""
+    """Return whether a batch contains only `Finish` commands, for which no caller waits."""
     if not batch or type(batch[-1]) is not FinishPending:
         return False
     return not [pending for pending in batch if type(pending) is not FinishPending]

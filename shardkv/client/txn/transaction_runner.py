@@ -1,11 +1,12 @@
-"""Carries out what `Coordinator`s say, by callbacks: no task for a transaction over several groups.
+"""Executes the steps of `Coordinator`s with callbacks, without a task per transaction.
 
-The caller waits for a future of its own. So it is told at its deadline, or leaves, while the steps
-go on until every shard knows what became of the transaction. Steps that wait for a group go on when
-its answer comes; only what is rare (a pause, a turn, a group that was never asked) has a task.
+The caller awaits a separate future. It can therefore time out or be cancelled while the steps
+continue until every participant knows the outcome. A step that waits for a group resumes when the
+response arrives. Only rare waits (a backoff, a turn in the key queues, or the first probe of a
+group) need a task.
 
-Their frames travel by a method of their own, which older nodes do not know, and with links of their
-own (`ControlOperations`): a pause because of anything else must not hold up what unlocks keys.
+The frames use their own RPC method, which older nodes do not support, and their own links
+(`ControlOperations`), so that an unrelated backoff never delays unlocking keys.
 """
 
 import asyncio
@@ -55,25 +56,27 @@ from shardkv.transactions import Done
 from shardkv.types import Answer, Code
 
 OLD_SECONDS: Final = 1.0
-"""So long a group may take to find out that every node knows such transactions by now. It is asked
-again as long after it could not."""
+"""How long a group may take to find that all nodes now support two-phase commit.
+
+It is also the delay before a group that could not confirm this is probed again.
+"""
 COMMIT_SECONDS_MAX: Final = 3600.0
-"""How long a `Commit` is repeated. Its coordinator gives it up long before."""
+"""Upper bound on the retries of a `Commit`. Its coordinator gives up long before."""
 _ASK_AGAIN: Final = frozenset(
     {Code.WRONG_GROUP, Code.NOT_READY, Code.SESSIONS_FULL, Code.SEQUENCE_OVER_WINDOW}
 )
-"""Answers that leave everything open: what was asked goes on, here or elsewhere."""
+"""Non-final responses, after which the command is retried at the same or another group."""
 
 
 class ControlOperations(Operations):
-    """Brings commands to their shards, wherever those are, until they are answered."""
+    """The request engine for two-phase commit, which retries commands until they are answered."""
 
     method = KV_3
-    """What their frames travel by."""
+    """The RPC method of this engine's frames."""
 
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
-        self._too_early: dict[GroupId, float] = {}  # groups that need not be asked before then
+        self._too_early: dict[GroupId, float] = {}  # When each such group may be probed again.
         # Steps are exempt from the client's budget, where `TransactionRunner` has counted their
         # transaction: a full budget must never keep a transaction from committing or unlocking its
         # keys.
@@ -85,7 +88,7 @@ class ControlOperations(Operations):
         seconds: float,
         heard: "Callable[[asyncio.Future[Any]], None] | None" = None,
     ) -> None:
-        """Send it, and repeat it until its future is done, or fails after so many seconds.
+        """Send an operation, and retry it until it completes or `seconds` have passed.
 
         Args:
             heard: Called with the future when it is done.
@@ -100,11 +103,11 @@ class ControlOperations(Operations):
         self._route(pending)
 
     def outage(self, pending: Pending) -> str:
-        """Which nodes its group lacks, and what to do; "" if that is not so, or not known."""
+        """Describe the unavailable nodes of the operation's group, or return "" if unknown."""
         return self._outage(pending)
 
     def wait_for(self, commit: CommitPending, seconds: float, over: Callable[[], None]) -> None:
-        """Call `over` if it has no answer in so many seconds. It is repeated all the same."""
+        """Call `over` if the commit is not answered within `seconds`. The retries continue."""
         self._deadlines.discard(commit)
         commit.impatient = over
         self._deadlines.add(commit, self._loop.time() + seconds)
@@ -118,7 +121,7 @@ class ControlOperations(Operations):
             super()._expired(pending)
 
     def take(self, pending: NumberPending) -> bool:
-        """Give it its number now; False: it has to wait for one, by `start`."""
+        """Allocate the ID now. Return False if the caller must wait for one through `start`."""
         sessions = self._sessions.get(pending.shard)
         if self._closed or sessions is None or sessions.waiting:
             return False
@@ -129,25 +132,25 @@ class ControlOperations(Operations):
         return True
 
     def release(self, pending: Pending) -> None:
-        """Wait for it no longer. If it is a number, its session counts it as acknowledged."""
+        """Stop waiting for an operation, and acknowledge its sequence number if it has one."""
         if not pending.future.done():
             pending.future.cancel()
         self._forget(pending)
 
     def locate(self, shards: Sequence[ShardId]) -> Mapping[ShardId, GroupId]:
-        """Which group has each of these shards now, as far as is known."""
+        """Return the group that is currently believed to serve each shard."""
         config = self.config
         if config is None:
             return dict.fromkeys(shards, NO_GROUP)
         return {shard: self._redirects.group(config, shard) for shard in shards}
 
     def takes(self, home: ShardId) -> bool:
-        """Whether the home's group is known to take such transactions."""
+        """Return whether the home shard's group is known to support two-phase commit."""
         link = self._link(home)
         return link is not None and link.takes
 
     async def reach(self, home: ShardId, seconds: float) -> str | ShardKVError:
-        """Whether the home's group takes such transactions: "", or why not."""
+        """Probe the home shard's group. The result is as for `ProbeHome`."""
         link = self._link(home)
         if link is not None and link.takes:
             return ""
@@ -177,7 +180,7 @@ class ControlOperations(Operations):
         link = self._link(shard)
         return "" if link is None else link.recently_held_up
 
-    # What is different from other operations
+    # Overrides of `Operations`
 
     def _new_link(self, gid: GroupId) -> LeaderLink:
         link = self._links[gid] = ControlLink(
@@ -195,7 +198,7 @@ class ControlOperations(Operations):
         if not isinstance(pending, NumberPending):
             super()._route(pending)
         elif pending.session is not None or self._number(pending):
-            # It stays among those that wait until it is released.
+            # It stays outstanding until it is released.
             pending.future.set_result(None)
 
     def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
@@ -206,7 +209,7 @@ class ControlOperations(Operations):
         elif result.code is Code.TOO_EARLY:
             self._park(pending)
         elif result.code is Code.SESSION_EXPIRED and isinstance(pending, ControlPending):
-            # Others know the transaction by this number, so only the next one gets another.
+            # Participants know the transaction by this ID, so only the next one gets a new session.
             if isinstance(pending.command, Commit):
                 self._sessions[pending.shard].forget_number(pending.command.session)
             if pending.doubtful:
@@ -214,7 +217,7 @@ class ControlOperations(Operations):
             else:
                 self._finish(pending, result)
         elif result.code is Code.GONE and isinstance(pending, PreparePending):
-            # The session in the home is not this user's: the next attempt opens another.
+            # The home shard's session belongs to another user. The next attempt opens a new one.
             self._sessions[pending.id.home].forget_number(pending.id.session)
             self._finish(pending, result)
         elif result.code in _ASK_AGAIN or result.code is Code.SESSION_EXPIRED:
@@ -227,31 +230,33 @@ class ControlOperations(Operations):
 
 
 def consume_exception(future: "asyncio.Future[object]") -> None:
-    """Nobody may be waiting for it any more; that is no reason to complain."""
+    """Retrieve a future's exception, so that asyncio does not warn if it is never awaited."""
     if not future.cancelled():
         future.exception()
 
 
 CLOSE_SECONDS: Final = 1.0
-"""How long a client that is closed still tells shards what became of its transactions: their keys
-would be locked until their leaders ask."""
+"""How long a closing client keeps sending outcomes to participants.
+
+Otherwise their keys would stay locked until their leaders query the outcome.
+"""
 FORGET_SECONDS: Final = 1.0
-"""How often homes are told what they may forget: one command for many ..."""
+"""Interval at which home shards are told, in one command, which outcomes they may discard."""
 FORGET_IDS: Final = 256
-"""... or for so many. A shard keeps four times as many."""
+"""Number of IDs at which that command is sent early. A shard retains four times as many."""
 FULL_FORGET_SECONDS: Final = 0.02
-"""How often a home is told that has its fill of them, and refuses others ..."""
+"""The shorter interval for a home shard that is at its limit of outcomes and rejects commits."""
 FULL_SECONDS: Final = 10.0
-"""... for so long after it refused one. It may have been for a lock: then this does no harm."""
+"""How long the shorter interval applies after a rejection. It is harmless if a lock caused it."""
 ASK_SECONDS: Final = 10.0
-"""How long a home is asked to forget. Its leader does it otherwise."""
+"""How long a `Forget` is retried. After that, the home shard's leader cleans up."""
 
 _LATER: Final = object()
-"""In place of a step's answer: it will come."""
+"""Returned in place of a step's result if the result will arrive asynchronously."""
 
 
 class TransactionRunner:
-    """The transactions over several groups of one client, from their first step to their last."""
+    """Runs all cross-group transactions of one client."""
 
     def __init__(
         self, edge: ControlOperations, loop: asyncio.AbstractEventLoop, budget: Budget
@@ -260,20 +265,20 @@ class TransactionRunner:
         self.loop = loop
         self.turns = KeyQueues()
         self.runs: dict[_Run, None] = {}
-        """Those that have not ended."""
+        """The runs that have not finished."""
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._budget = budget
         self._forgettable: dict[ShardId, list[TransactionId]] = {}
         self._forgetting: asyncio.TimerHandle | None = None
-        self._full: dict[ShardId, float] = {}  # homes that may have their fill, until when
+        self._full: dict[ShardId, float] = {}  # Until when each home shard may be at its limit.
 
     async def transact(
         self, coordinator: Coordinator, marks: ReadSession | None, size: int = 0
     ) -> Done:
-        """Returns, or raises, what became of it.
+        """Run a transaction, and return its result or raise its error.
 
         Args:
-            size: Of its keys and values, in bytes.
+            size: The total size of its keys and values in bytes.
         """
         if not self._budget.has_room(size):
             raise self._budget.overloaded()
@@ -291,7 +296,7 @@ class TransactionRunner:
             self._budget.size -= size
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
-        """Do it beside all else."""
+        """Run a coroutine in the background."""
         task = self.loop.create_task(work)
         self._tasks[task] = None
         task.add_done_callback(self._ended)
@@ -299,11 +304,10 @@ class TransactionRunner:
     def _ended(self, task: "asyncio.Task[None]") -> None:
         del self._tasks[task]
         if not task.cancelled() and (error := task.exception()) is not None:
-            raise error  # a mistake of ours: let the loop's handler report it
+            raise error  # This is a bug, so let the loop's exception handler report it.
 
     async def close(self) -> None:
-        """Tell the shards what is to be told, for a moment; then leave the rest to their
-        leaders."""
+        """Wait briefly for outcomes to be delivered, and leave the rest to the leaders."""
         self._forget_all()
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_SECONDS):
@@ -319,7 +323,7 @@ class TransactionRunner:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    # What homes need not know any more
+    # Garbage collection of outcomes in home shards
 
     def forgettable(self, transaction: TransactionId) -> None:
         ids = self._forgettable.setdefault(transaction.home, [])
@@ -333,9 +337,9 @@ class TransactionRunner:
             self._forgetting = self.loop.call_later(FORGET_SECONDS, self._forget_all)
 
     def refused(self, home: ShardId) -> None:
-        """A home would not decide: it may remember as many transactions as it can."""
+        """Speed up `Forget` for a home shard that rejected a commit and may be at its limit."""
         now = self.loop.time()
-        if now >= self._full.get(home, 0.0):  # else it is told soon
+        if now >= self._full.get(home, 0.0):  # Otherwise one is sent soon anyway.
             self._forget(home)
         self._full[home] = now + FULL_SECONDS
 
@@ -354,10 +358,10 @@ class TransactionRunner:
         await self.ask([ControlPending(self.loop.create_future(), forget)], ASK_SECONDS)
 
     async def ask(self, pendings: Sequence[Pending], seconds: float) -> list[Any]:
-        """What each is answered; or the error of one that was not, within so many seconds."""
+        """Run operations concurrently for up to `seconds`, and return each result or error."""
         for pending in pendings:
             self.edge.start(pending, seconds)
-        for pending in pendings:  # all are on their way
+        for pending in pendings:  # All are already in flight.
             if not pending.future.done():
                 with suppress(ShardKVError):
                     await pending.future
@@ -365,11 +369,12 @@ class TransactionRunner:
 
 
 class _Run:
-    """One generator of steps, carried out.
+    """The execution of one generator of steps.
 
     Args:
-        told: What the caller waits for.
-        is_beside: Whether the caller hears of these steps only what goes wrong in them.
+        told: The future that the caller awaits.
+        is_beside: Whether these are background steps, which report only unexpected exceptions to
+            the caller.
     """
 
     __slots__ = (
@@ -404,16 +409,16 @@ class _Run:
         self._told = told
         self._marks = marks
         self._is_beside = is_beside
-        self._asked: Sequence[Pending] = ()  # what the present step has sent
-        self._missing = 0  # so many of it were not answered
+        self._asked: Sequence[Pending] = ()  # The operations of the current step.
+        self._missing = 0  # How many of them are unanswered.
         self._number: NumberPending | None = None
         self._commit: CommitPending | None = None
-        self._decides = False  # whether the present step waits for it
+        self._decides = False  # Whether the current step waits for the commit.
         self._turn: Sequence[bytes] = ()
         self._end: asyncio.Future[None] | None = None
 
     def begin(self) -> None:
-        """The whole transaction, taking turns with others of this client where keys are wanted."""
+        """Start the steps, first waiting for a turn if the keys are contended in this client."""
         self._runner.runs[self] = None
         turns = self._runner.turns
         if turns.are_taken and not self._is_beside and turns.is_wanted(self._coordinator.wanted):
@@ -422,13 +427,13 @@ class _Run:
             self._go_on(None)
 
     def end(self) -> "asyncio.Future[None]":
-        """Done when the last step is."""
+        """Return a future that resolves after the last step."""
         if self._end is None:
             self._end = self._runner.loop.create_future()
         return self._end
 
     def abandon(self) -> None:
-        """The client is closed: say what is known."""
+        """Stop because the client is closing, and report what is known to the caller."""
         if not self._is_beside:
             if self._commit is not None:
                 self._tell(
@@ -445,9 +450,9 @@ class _Run:
         self._ended()
 
     def _go_on(self, reply: Any) -> None:
-        """Take steps until one has to wait, or there is none any more."""
+        """Execute steps until one has to wait or the generator is exhausted."""
         if self not in self._runner.runs:
-            return  # abandoned meanwhile
+            return  # The run was abandoned.
         try:
             while reply is not _LATER:
                 step = self._steps.send(reply)
@@ -459,7 +464,7 @@ class _Run:
             raise
 
     def _fail(self, error: Exception) -> None:
-        """A mistake of ours, or of a function that was to be called; it is raised as well."""
+        """Pass an unexpected exception to the transaction's caller, and end the run."""
         if not self._told.done():
             self._told.set_exception(error)
         self._ended()
@@ -472,7 +477,7 @@ class _Run:
         if self._end is not None and not self._end.done():
             self._end.set_result(None)
 
-    # The steps: what each is answered, or `_LATER`
+    # Step handlers. Each returns the step's result or `_LATER`.
 
     def _locate(self, step: Locate) -> Any:
         return self._runner.edge.locate(step.shards)
@@ -544,7 +549,7 @@ class _Run:
     def _left(self) -> float:
         return max(0.0, self._coordinator.deadline - self._runner.loop.time())
 
-    # What waits
+    # Asynchronous steps
 
     def _ask(
         self,
@@ -552,7 +557,7 @@ class _Run:
         seconds: float,
         answer: "Callable[[list[Any]], Any] | None" = None,
     ) -> Any:
-        """Send them; the step is answered once each has its answer, or its error."""
+        """Send operations, and complete the step once each has a result or an error."""
         self._asked, self._missing = pendings, len(pendings)
         heard = partial(self._heard, pendings, answer)
         for pending in pendings:
@@ -567,7 +572,7 @@ class _Run:
     ) -> None:
         consume_exception(future)
         if pendings is not self._asked:
-            return  # abandoned
+            return  # The run was abandoned.
         self._missing -= 1
         if self._missing:
             return
@@ -592,7 +597,7 @@ class _Run:
         return _LATER
 
     async def _wait_for_turn(self) -> None:
-        with suppress(TimeoutError):  # the coordinator sees that its time is over
+        with suppress(TimeoutError):  # The coordinator detects the timeout itself.
             async with asyncio.timeout(self._left):
                 self._turn = await self._runner.turns.enter(self._coordinator.wanted)
 
@@ -601,7 +606,7 @@ class _Run:
             await self._wait_for_turn()
         await asyncio.sleep(seconds)
 
-    # The number, and what is sent under it
+    # The transaction ID and its `Commit`
 
     def _numbered(self, replies: list[Any]) -> AllocatedId | ShardKVError:
         (reply,), pending = replies, self._number
@@ -615,7 +620,7 @@ class _Run:
         return AllocatedId(TransactionId(pending.shard, session.number, pending.seq), session.floor)
 
     def _decide(self, step: Decide) -> Any:
-        """The `Commit` stays on its way when the time of this step is over."""
+        """Send the `Commit`, or keep waiting for it. It stays in flight if this step times out."""
         edge, loop = self._runner.edge, self._runner.loop
         commit = self._commit
         if commit is None or commit.future.done():
@@ -630,7 +635,7 @@ class _Run:
         return _LATER
 
     def _decided(self, answered: "asyncio.Future[Any] | None" = None) -> None:
-        """The `Commit` is answered, or the time of this step is over."""
+        """Resume after the `Commit` was answered or the step timed out."""
         if answered is not None:
             consume_exception(answered)
         commit = self._commit
@@ -666,7 +671,7 @@ _DO: Final[Mapping[type, Callable[[_Run, Any], Any]]] = {
     Await: _Run._await,
     Pause: _Run._pause,
 }
-"""By the step's type: a `match` takes ten times as long to find it."""
+"""The handler for each step type. A `match` statement would take 10 times as long."""
 
 
 async def _answer(call: Callable[[], Any]) -> Any:
@@ -677,7 +682,7 @@ async def _answer(call: Callable[[], Any]) -> Any:
 
 
 def _have_heard(replies: list[Any]) -> bool:
-    """Whether all shards know what became of it."""
+    """Return whether all participants have acknowledged the outcome."""
     return all(isinstance(reply, Answer) and reply.code is Code.OK for reply in replies)
 
 
@@ -687,7 +692,9 @@ def _settled(replies: list[Any]) -> Answer | None:
 
 
 def _reply(pending: Pending) -> Any:
-    """What came of it. An error that is none of the store's is a mistake of ours, and raised."""
+    """Return an operation's result or `ShardKVError`. Any other exception is a bug and is
+    raised.
+    """
     error = pending.future.exception()
     if error is None:
         return pending.future.result()

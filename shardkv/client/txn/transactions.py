@@ -1,16 +1,16 @@
-"""The part of a clerk that does transactions: a client of its own, made for the first one.
+"""The request engine for transactions, which a client creates on first use.
 
-Where one group serves all the keys, the transaction goes there as one command, under a number of
-the clerk's session in its *home*, the highest of its shards. It is repeated under that number with
-the very same content until its answer is certain; so it is done once. While shards move it may be
-that the group does not serve them all for a moment: it says `ELSEWHERE`, nothing is done, and the
-same command comes again.
+If one group serves all keys, the transaction is sent to it as a single command. Its ID comes from
+the client's session in the *home shard*, the highest of its shards. It is retried with the same ID
+and content until its outcome is certain, so it is applied at most once. During a migration, the
+group may briefly not serve all shards. It then responds with `ELSEWHERE` without applying anything,
+and the same command is retried.
 
-Where several groups serve the keys a `Coordinator` goes on (`coordinator.py`), once nothing can
-come of such a command any more.
+If the keys span several groups, a `Coordinator` (`coordinator.py`) takes over, but only once any
+single command that was sent can no longer commit.
 
-Transactions travel by methods of their own, in frames of their own. An older node refuses these
-whole; plain operations notice nothing, since their links, sessions and pauses are others.
+Transactions use their own RPC methods and frames, which an older node rejects as a whole. Plain
+operations are unaffected, because they have separate links, sessions and backoffs.
 """
 
 from collections.abc import Sequence
@@ -35,21 +35,19 @@ from shardkv.types import Answer, Code, Row
 
 
 class _PlanAnew(ShardKVError):
-    """The command was not done, and never will be: a coordinator may do it."""
+    """The single command was not applied and never will be, so a coordinator may take over."""
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class Transactions(Operations):
-    """Carries out a clerk's transactions, as `Operations` does all else."""
+    """The `Operations` engine for a client's transactions."""
 
     _method = KV_2
     _link_kind: type[TransactionLink] = TransactionLink
-    _runner: TransactionRunner | None = (
-        None  # there from the first one on that one command cannot do
-    )
+    _runner: TransactionRunner | None = None  # Created for the first cross-group transaction.
 
     async def transact(self, pending: TransactionPending, timeout: object) -> Done:
-        """Returns, or raises, what became of it."""
+        """Run a transaction, and return its result or raise its error."""
         if self._tracer is not None and pending not in self._contexts:
             with self._tracer.span(pending, self._contexts):
                 return await self.transact(pending, timeout)
@@ -76,13 +74,12 @@ class Transactions(Operations):
     async def snapshot(
         self, keys: Sequence[bytes], seen: Sequence[Row], read: Read, deadline: float
     ) -> Sequence[Row]:
-        """Rows of several groups as they are at one instant, however often they change. Raises as
-        `transact`.
+        """Read keys of several groups at one instant by locking them. Raises as `transact` does.
 
         Args:
-            seen: The rows, as they were read last.
-            read: Reads them anew.
-            deadline: In loop seconds.
+            seen: The rows from the last read.
+            read: Reads the keys again.
+            deadline: The deadline in loop time.
         """
         snapshot = self._locked(keys, seen, read, deadline)
         runner, config = self._coordination(), self.config
@@ -92,7 +89,7 @@ class Transactions(Operations):
             await runner.transact(snapshot, None)
         except CheckFailed:
             if not snapshot.rows or nshards == 1:
-                raise  # a key came or went since it was seen
+                raise  # A key was created or deleted since it was read.
         else:
             return snapshot.rows
         found: list[Sequence[Row]] = []
@@ -111,7 +108,7 @@ class Transactions(Operations):
         deadline: float,
         found: list[Sequence[Row]],
     ) -> None:
-        """While the keys of its home are held still."""
+        """Retry the snapshot while the home shard's keys are locked."""
         until = min(deadline, self._loop.time() + STILL_SECONDS)
         snapshot = self._locked(keys, seen, read, until)
         await self._coordination().transact(snapshot, None)
@@ -127,7 +124,7 @@ class Transactions(Operations):
         )
 
     async def close(self) -> None:
-        """See `Operations`. What others must know to unlock keys they are still told."""
+        """Close the engine, after briefly trying to send the outcomes that unlock keys."""
         if self._runner is not None:
             await self._runner.close()
             await self._runner.edge.close()
@@ -160,21 +157,21 @@ class Transactions(Operations):
                 if pending.unknown:
                     self._coordination().begin(self._settle(pending))
                 else:
-                    # Not at once: it may be routed from among those that waited for a session, and
-                    # its end would send the next of them in the middle of that.
+                    # Defer the failure. This may be called while draining the writes that wait for
+                    # a session, and failing now would reenter that loop.
                     self._loop.call_soon(self._fail, pending, _PlanAnew())
                 return
         super()._route(pending)
 
     def _is_known_apart(self, pending: TransactionPending) -> bool:
-        """Whether several groups have its keys, so that no single command need be tried."""
+        """Return whether the keys are known to span groups, so that a single command is useless."""
         if self._closed or self._known.routing is None or self.config is None:
             return False
         pending.shard = pending.place(self._known.routing)
         return self._is_apart(pending)
 
     def _is_apart(self, pending: TransactionPending) -> bool:
-        """Whether the configuration gives its keys to several groups."""
+        """Return whether the configuration assigns the keys to several groups."""
         config = self.config
         if config is None or config is pending.together_in or pending.is_done:
             return False
@@ -188,8 +185,11 @@ class Transactions(Operations):
         return False
 
     async def _settle(self, pending: TransactionPending) -> None:
-        """Its keys went to several groups before an answer came, and it may have been done before,
-        or may yet be. So its home is asked, which then never does it any more (W3)."""
+        """Resolve a command whose keys were split across groups while its outcome was unknown.
+
+        The client queries the home shard, which reports a commit or else rules one out permanently
+        (W3).
+        """
         session = pending.session
         assert session is not None, "the transaction must have been sent"
         settle = Settle(pending.shard, session.number, pending.seq, session.floor)
@@ -202,7 +202,7 @@ class Transactions(Operations):
             self._fail(pending, _PlanAnew())
         elif not pending.future.done():
             pending.is_done = True
-            self._route(pending)  # to hear the answer that its home has recorded
+            self._route(pending)  # Resend it to get the result that the home shard recorded.
 
     def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
         if not isinstance(pending, TransactionPending) or not isinstance(result, Answer):

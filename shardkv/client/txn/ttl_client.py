@@ -1,8 +1,8 @@
-"""Keys that end by themselves, as a clerk writes them, renews them and asks about them.
+"""The request engine for TTL operations: writes with a TTL, renewals and TTL queries.
 
-What gives a key a ttl is a transaction, be it of a single write. It travels by the method of the
-newest commands, which older nodes do not know, by links and sessions of its own: so a plain write
-never waits for a node that has to be upgraded, or for a leader that does not know the time yet.
+A write that sets a TTL is always sent as a transaction. These operations use a newer RPC method,
+which older nodes do not support, and separate links and sessions. A plain write therefore never
+waits for a node that needs upgrading, or for a leader that has not established the time yet.
 """
 
 import asyncio
@@ -49,21 +49,23 @@ from shardkv.transactions import Done
 from shardkv.types import Answer, Code, Version
 
 QUEUE_SECONDS: Final = 5.0
-"""How long a leader keeps a question whose answer is not yet to come."""
+"""How long a leader holds a long poll for a position in a lock queue."""
 ANSWER_SECONDS: Final = 2.0
-"""What an answer may take besides."""
+"""Time allowed for the response in addition to that wait."""
 LATE_SECONDS: Final = 15.0
-"""How late the answer to a renewal may come."""
+"""How long a late response to a renewal is still accepted."""
 QUEUEING_MAX: Final = 256
-"""Questions that wait at a time: they share a connection with all else, which has room for so many
-calls."""
-NO_TTL: Final = TtlResult(Version(0), None, any_ends=False)
-"""What is said of a key whose group knows no keys that end; whether it is there is not looked at.
+"""Maximum number of concurrent long polls for locks.
+
+They share a connection with all other requests, and it allows only a limited number of concurrent
+calls.
 """
+NO_TTL: Final = TtlResult(Version(0), None, any_ends=False)
+"""The result for a key whose group does not support TTLs. Its existence is not checked."""
 
 
 class TtlPending(TransactionPending):
-    """Writes of which some give their key a ttl. With a name they are of one shard."""
+    """Atomic writes, some of which set a TTL. With an idempotency key, they must share a shard."""
 
     __slots__ = ()
 
@@ -87,7 +89,7 @@ class TtlPending(TransactionPending):
 
 
 class GetTtlPending(Pending):
-    """The question how long a key still lives."""
+    """A query for a key's remaining TTL."""
 
     __slots__ = ()
 
@@ -97,7 +99,7 @@ class GetTtlPending(Pending):
 
 
 class GetWithTtlPending(Pending):
-    """The question for a key's value, and how long it still lives."""
+    """A query for a key's value and remaining TTL."""
 
     __slots__ = ()
 
@@ -107,7 +109,7 @@ class GetWithTtlPending(Pending):
 
 
 class ProlongPending(Pending):
-    """A renewal of keys of one shard. It needs no number: done twice it is done once."""
+    """A renewal of keys in one shard. It is idempotent, so it needs no sequence number."""
 
     __slots__ = ("keys",)
 
@@ -124,8 +126,10 @@ class ProlongPending(Pending):
 
 
 class SetTtlPending(ProlongPending):
-    """A new ttl for keys of one shard; 0: they stay; None: the whole ttl again. Done once: it has a
-    number, as a write has."""
+    """A TTL change for keys in one shard, which is deduplicated like a write.
+
+    A `ttl_ms` of 0 removes the TTL, and None restarts the existing TTL.
+    """
 
     __slots__ = ("ttl_ms",)
 
@@ -144,11 +148,11 @@ class SetTtlPending(ProlongPending):
 
 
 class TtlLink(TransactionLink):
-    """What this client has for one group.
+    """The link for TTL operations, which accepts late responses to renewals.
 
-    A renewal is asked for again where an answer is late, as all is. But its first answer counts,
-    whenever it comes: to hear "I lead no more" from all others, slowly, may take longer than a lock
-    lives.
+    A renewal is retried after a timeout like any operation, but a late response to an earlier
+    attempt still counts. On a slow network, asking all other members for the leader could take
+    longer than a lock's TTL.
     """
 
     def __init__(self, *args: Any, **more: Any) -> None:
@@ -185,7 +189,7 @@ class TtlLink(TransactionLink):
         try:
             reply = decode_reply(calling.result(), None)
         except BadFrame:
-            return  # it has been asked again
+            return  # The renewal has already been retried.
         if reply.status is not Status.ANSWERED or len(reply.results) != len(batch):
             return
         for at in renewals:
@@ -200,8 +204,11 @@ class TtlLink(TransactionLink):
         return super().close()
 
     def _on_refused(self, to: Address, batch: list[Pending], refusal: Refused) -> None:
-        """A node that knows nothing of keys that end says so of all questions in the frame: its
-        group has none, since every node has to know them first (`server/feature_levels.py`)."""
+        """Handle a rejected frame, and answer its TTL queries if the node does not support TTLs.
+
+        Such a node's group has no keys with a TTL, because every node must support them first
+        (`server/feature_levels.py`).
+        """
         if refusal.code == "UNIMPLEMENTED":
             for pending in batch:
                 if isinstance(pending, GetTtlPending):
@@ -217,11 +224,11 @@ class TtlLink(TransactionLink):
 
 
 class TtlClient(Transactions):
-    """Carries out what a clerk has to do with keys that end."""
+    """The `Transactions` engine for a client's TTL operations."""
 
     _method = KV_3
     _link_kind = TtlLink
-    _queueing = 0  # questions that wait
+    _queueing = 0  # Number of long polls in flight.
     _monitor: LeaderMonitor | None = None
 
     def stop(self) -> None:
@@ -230,7 +237,7 @@ class TtlClient(Transactions):
             self._ending += self._monitor.close()
 
     def shard_of(self, key: bytes) -> ShardId:
-        """Of a key that was written by this client."""
+        """Return the shard of a key that this client has written."""
         assert self._known.routing is not None, "an earlier write must have set the routing"
         return self._known.routing(key)
 
@@ -241,23 +248,22 @@ class TtlClient(Transactions):
         marks: ReadSession | None,
         timeout: object,
     ) -> Done:
-        """Writes of which some give their key a ttl, all or none."""
+        """Atomically apply writes, some of which set a TTL."""
         pending = TtlPending(self._loop.create_future(), writes, once)
         pending.marks = marks
         return await self.transact(pending, timeout)
 
     async def get_ttl(self, key: bytes, timeout: object) -> TtlResult:
-        """The key's version, 0 if it is absent, and how many milliseconds it still lives."""
+        """Return the key's version, or 0 if it does not exist, and its remaining TTL in ms."""
         life: TtlResult = await self.run(GetTtlPending(self._loop.create_future(), key), timeout)
         return life
 
     def submit_get_ttl(self, key: bytes) -> "asyncio.Future[TtlResult]":
-        """As `get_ttl`; see `ask`."""
+        """Start a `get_ttl` and return its future. See `ask`."""
         return self.ask(GetTtlPending(self._loop.create_future(), key), None)
 
     async def prolong(self, keys: Mapping[bytes, Version], timeout: object) -> Sequence[bytes]:
-        """Let keys of one shard live for their whole ttl again, each if it still has this version.
-        Returns those that have not."""
+        """Restart the TTLs of keys in one shard, and return those whose version did not match."""
         pending = ProlongPending(self._loop.create_future(), keys)
         gone: Sequence[bytes] = await self.run(pending, timeout)
         return gone
@@ -265,15 +271,21 @@ class TtlClient(Transactions):
     async def set_ttl(
         self, keys: Mapping[bytes, Version], ms: int | None, timeout: object
     ) -> Sequence[bytes]:
-        """Let keys of one shard end after so many milliseconds, each if it still has this version.
-        Returns those that have not. For `ms` see `SetTtlPending`."""
+        """Set the TTLs of keys in one shard, and return those whose version did not match.
+
+        `SetTtlPending` describes the special values of `ms`.
+        """
         pending = SetTtlPending(self._loop.create_future(), keys, ms)
         gone: Sequence[bytes] = await self.run(pending, timeout)
         return gone
 
     async def standing(self, prefix: bytes, key: bytes, seconds: float) -> QueueStatus:
-        """Where a key stands among those with this prefix, all of one shard: as soon as it is the
-        first, or after so many seconds. UNKNOWN: nobody says, so they are to be listed."""
+        """Wait up to `seconds` for a key to be first in the single-shard queue under `prefix`.
+
+        Returns:
+            The key's status. `UNKNOWN` means that the leader did not report it, so the caller must
+            list the queue.
+        """
         view, routing = self._known.view, self._known.routing
         if view is None or routing is None or self._queueing >= QUEUEING_MAX:
             return QueueStatus.UNKNOWN
@@ -306,7 +318,7 @@ class TtlClient(Transactions):
     def _route(self, pending: Pending) -> None:
         try:
             super()._route(pending)
-        except NotOneShard as error:  # nothing was sent
+        except NotOneShard as error:  # Nothing was sent.
             self._loop.call_soon(self._fail, pending, error)
 
     def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
@@ -317,18 +329,17 @@ class TtlClient(Transactions):
 
 
 class FineTtlClient(TtlClient):
-    """The same for what only the newest nodes know: an end that is kept, ttls below a second, and
-    a value that is read together with its life."""
+    """The engine for feature level 4: `KEEP`, sub-second TTLs, and reading a value with its TTL."""
 
     _method = KV_4
 
     async def get_with_ttl(self, key: bytes, timeout: object) -> RowWithTtl:
-        """The key's value and version, and how many milliseconds it still lives."""
+        """Return the key's value, version and remaining TTL in milliseconds."""
         row: RowWithTtl = await self.run(
             GetWithTtlPending(self._loop.create_future(), key), timeout
         )
         return row
 
     def submit_get_with_ttl(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
-        """As `get_with_ttl`; see `ask`."""
+        """Start a `get_with_ttl` and return its future. See `ask`."""
         return self.ask(GetWithTtlPending(self._loop.create_future(), key), None)
