@@ -94,9 +94,7 @@ class Disk(Reader, Protocol):
         ...
 
     async def flush(self) -> None:
-        """Make all earlier writes durable in tables. The WAL of unsynced writes is never
-        trusted.
-        """
+        """Make all earlier writes durable in tables, because an unsynced WAL is not trusted."""
         ...
 
     def snapshot(self) -> DiskSnapshot: ...
@@ -108,9 +106,7 @@ class Slot(Protocol):
     """A small record that is overwritten in place and synced. A crash can tear it, so use two."""
 
     def read(self) -> bytes:
-        """Return the last record written, or b"". It may be torn, so the caller must check its
-        CRC.
-        """
+        """Return the last record written, or b"". The caller must check whether it is torn."""
         ...
 
     def write(self, record: bytes) -> "asyncio.Future[None]":

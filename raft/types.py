@@ -30,7 +30,7 @@ NO_REPLICA: Final = ReplicaId(0)
 class EntryId(NamedTuple):
     """An entry's index and term. Logs that share one are identical up to it (section 5.3)."""
 
-    index: Index  # type: ignore[assignment]  # hides tuple.index, which nobody calls
+    index: Index  # type: ignore[assignment]  # shadows the unused tuple.index
     term: Term
 
     def is_up_to_date_with(self, other: "EntryId") -> bool:
@@ -55,7 +55,7 @@ class EntryKind(IntEnum):
 class Entry(NamedTuple):
     """A log entry. The proposer encodes `data` once, and followers store it without decoding."""
 
-    index: Index  # type: ignore[assignment]  # hides tuple.index, which nobody calls
+    index: Index  # type: ignore[assignment]  # shadows the unused tuple.index
     term: Term
     kind: EntryKind
     data: bytes

@@ -421,7 +421,9 @@ class ControllerClient:
                 raise error
 
     async def _open_session(self, deadline: float) -> int:
-        """Open a session and return its number. If the reply is lost, the session expires
+        """Open a session and return its number.
+
+        If the reply is lost, the session expires
         unused.
         """
         try:

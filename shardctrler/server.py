@@ -195,9 +195,7 @@ class ControllerServer:
             await self._changed(min(left, LOOK_SECONDS))
 
     def _told(self, view: View) -> bytes:
-        """Return the encoded reply for `view`. It is cached, because every node gets the same
-        one.
-        """
+        """Return the encoded reply for `view`, cached because every node gets the same one."""
         if self._last_told is None or self._last_told[0] is not view:
             self._last_told = (view, encode_reply(Reply(Status.OK, encode_view(view))))
         return self._last_told[1]

@@ -65,8 +65,9 @@ class EntryCache:
             self._latest = None
 
     def make_room(self) -> None:
-        """Evict entries if the cache is over its limit. Also call this when entries become
-        durable.
+        """Evict entries if the cache is over its limit.
+
+        Also call this when entries become durable.
         """
         if self.used <= self.bytes_max:
             return

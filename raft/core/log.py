@@ -317,9 +317,7 @@ class Log:
         self._drop_cached(count)
 
     def let_go(self) -> None:
-        """Leave the shared cache and evict all durable entries. Call this when the replica
-        stops.
-        """
+        """Leave the shared cache and evict all durable entries, once the replica has stopped."""
         self._memory.left(self)
         self._memory = EntryCache(0)
         self._memory.grown(self, self._cache_bytes)

@@ -149,7 +149,7 @@ class ReadReply(NamedTuple):
     target: ReplicaId
     term: Term
     context: bytes
-    index: Index  # type: ignore[assignment]  # hides tuple.index, which nobody calls
+    index: Index  # type: ignore[assignment]  # shadows the unused tuple.index
 
 
 AnyMessage = (

@@ -137,9 +137,7 @@ class Progress:
         self.next = Index(flight.last + 1)
 
     def acknowledged(self, match: Index) -> bool:
-        """Record that the follower is durable up to `match`. Return whether its match index
-        rose.
-        """
+        """Record an acknowledgment up to `match`, and return whether the match index rose."""
         while self.flights and self.flights[0].last <= match:
             self.flight_bytes -= self.flights.popleft().size
         news = match > self.match

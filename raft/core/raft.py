@@ -126,9 +126,7 @@ class Raft(RaftStatus):
     # Timers
 
     def timeout(self, now: float) -> None:
-        """Fire any timers that are due. Call this at or after `deadline`; earlier calls do
-        nothing.
-        """
+        """Fire any timers that are due. Calls before `deadline` do nothing."""
         self._now = now
         if self._leader is not None:
             self._leader.timeout(now)

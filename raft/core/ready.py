@@ -1,7 +1,6 @@
 """`Ready`: the effects that the core asks its driver to execute.
 
-Safety depends on executing them in field order. `raft/host/replica.py` is the only code that does
-so.
+Safety depends on executing them in field order. Only `raft/host/replica.py` executes them.
 """
 
 from typing import Final, NamedTuple
@@ -17,7 +16,7 @@ class ReadState(NamedTuple):
     """
 
     context: bytes
-    index: Index  # type: ignore[assignment]  # hides tuple.index, which nobody calls
+    index: Index  # type: ignore[assignment]  # shadows the unused tuple.index
 
 
 class Ready(NamedTuple):
@@ -31,7 +30,8 @@ class Ready(NamedTuple):
        from `entries[0].index` onward. Then install `snapshot`, in separate steps that tolerate a
        crash at any point (`Replica._install`).
     3. Send `messages` once step 2 and the saves of all earlier `Ready` values are durable. Votes
-       and acknowledgments must never be forgotten after they are sent.
+       and acknowledgments must never be forgotten after they are sent. Messages that depend
+       only on the term wait only for the hard state (`TERM_ONLY` in `raft/host/replica.py`).
     4. Apply `committed` in order, each entry exactly once. It contains only entries that are also
        durable on *this* replica.
     5. Serve each of `reads` once the applied index reaches its read index.

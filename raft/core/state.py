@@ -222,9 +222,7 @@ class State:
             self._unapplied_bytes -= self._unapplied.popleft()[1]
 
     def restored_to(self, index: Index) -> None:
-        """Record that a snapshot covers all entries up to `index`, so they are not applied
-        again.
-        """
+        """Record that a snapshot covers the entries up to `index`, so they are never emitted."""
         self.commit = self.emitted = index
         self._unapplied.clear()
         self._unapplied_bytes = 0

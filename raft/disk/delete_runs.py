@@ -45,9 +45,7 @@ class DeleteRun:
         self.last = 0.0  # when the last delete was added
 
     def add(self, key: bytes) -> KeyRange | None:
-        """Record a delete. If it starts a new run and the old one was long, return the old
-        range.
-        """
+        """Record a delete. If that ends a long run, return the run's range."""
         ended = None
         if not 0 < self.rows < RUN_ROWS_MAX or key <= self.hi:
             ended = self.end()

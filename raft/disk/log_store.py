@@ -555,9 +555,7 @@ class LogStore:
         return held + HARD_STATE_BYTES
 
     def floor(self, gid: GroupId, entries_max: int, bytes_max: int) -> Index:
-        """Return the lowest index followed by at most `entries_max` entries and `bytes_max`
-        bytes.
-        """
+        """Return the lowest index after which the rest of the log fits within both limits."""
         group = self._groups[gid]
         totals = group.totals
         surplus = (totals[-1] if totals else group.before) - bytes_max

@@ -63,9 +63,7 @@ class WalPreallocator:
             self._make()
 
     def give_back(self) -> None:
-        """Truncate the unused space after the last record. Call this before closing the
-        database.
-        """
+        """Truncate the unused space after the last record, before the database is closed."""
         newest = newest_log(self._path) if self._works else None
         own = _descriptor_of(newest) if newest is not None else None
         if newest is not None and own is not None:

@@ -21,9 +21,7 @@ class Worker:
         self._runner.start()
 
     def submit(self, job: Job, done: Done) -> None:
-        """Run `job` on the thread, then call `done` on the event loop with its exception or
-        None.
-        """
+        """Run `job` on the thread, then call `done` on the loop with its exception or None."""
         self._jobs.put((asyncio.get_running_loop(), job, done))
 
     def stop(self) -> None:

@@ -127,9 +127,7 @@ class WriteBuffer:
         return [(key, found[key]) for key in sorted(found)]
 
     def freeze(self) -> Batch | None:
-        """Move the buffered rows into a new frozen batch and return it, or None if there are
-        none.
-        """
+        """Freeze the buffered rows into a batch and return it, or None if there are none."""
         if not self._rows:
             return None
         batch = Batch(self._rows)

@@ -423,8 +423,7 @@ class Replica:
         self._guarded(self._apply_some)
 
     def compact(self, durable: Index, keep_from: Index) -> None:
-        """Compact the log up to `durable`, keeping the entries after `keep_from` for slow
-        followers.
+        """Compact the log up to `durable`, keeping entries after `keep_from` for slow followers.
 
         This is safe because the state machine's tables contain the effects of every entry up to
         `durable` (redisraft#43 lost data by violating this). Entries that an in-flight snapshot's
