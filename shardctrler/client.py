@@ -329,7 +329,7 @@ class ControllerClient:
         def differs(view: View) -> Adopt | None:
             return set_states_command(view, decide(view.directory), migrated=migrated)
 
-        return (await self._remembered(differs, timeout)).directory
+        return (await self._update_metadata(differs, timeout)).directory
 
     async def set_replication_factor(
         self,
@@ -349,13 +349,13 @@ class ControllerClient:
             after = decide(before)
             return None if after == before else set_replication_factors_command(view, after)
 
-        return replication_factors_in((await self._remembered(differs, timeout)).directory)
+        return replication_factors_in((await self._update_metadata(differs, timeout)).directory)
 
     async def let_grow(self, by_itself: bool, *, timeout: float | None = None) -> None:
         """Enable or disable automatic scale-out to new nodes. See `growth.py`."""
-        await self._remembered(lambda view: set_auto_grow_command(view, by_itself), timeout)
+        await self._update_metadata(lambda view: set_auto_grow_command(view, by_itself), timeout)
 
-    async def _remembered(
+    async def _update_metadata(
         self, differs: Callable[[View], Adopt | None], timeout: float | None
     ) -> View:
         """Read the view and apply `differs` until it returns None, retrying after conflicts."""
@@ -478,7 +478,7 @@ class ControllerClient:
             if reply is not None and reply.status is Status.OK:
                 self._leader = to
                 return reply.payload
-            self._look_elsewhere(to, reply, attempts)
+            self._choose_next_endpoint(to, reply, attempts)
             reason = self._rejections.permanent(self._endpoints, self._loop.time())
             if reason and not (attempts.may_be_done and method == CHANGE):
                 raise Rejected(reason)
@@ -536,7 +536,9 @@ class ControllerClient:
         attempts.last = f"{to}: {reply.status.name}"
         return reply
 
-    def _look_elsewhere(self, asked: Address, reply: Reply | None, attempts: "_Attempts") -> None:
+    def _choose_next_endpoint(
+        self, asked: Address, reply: Reply | None, attempts: "_Attempts"
+    ) -> None:
         """Choose the next endpoint: follow a leader hint not yet tried, or else go round-robin."""
         attempts.fruitless += 1
         hint = Address("")

@@ -130,7 +130,7 @@ class ControllerMachine:
         self.view = View(first_config(nshards), Directory())
         self.access = NO_ACCESS
         self.sessions = SessionTable(_SESSIONS)
-        self.on_change: Callable[[], None] = _nobody_watches
+        self.on_change: Callable[[], None] = _ignore_change
         self._last_may_leave = last_may_leave
         self._groups_max = groups_max
         self._rows: Reader | None = None
@@ -324,15 +324,17 @@ class ControllerMachine:
             return Answer(Code.LAST_GROUP, (max(leave.gids),))
         return _next_view(self.view, _balanced(config, staying), staying)
 
-    def _move(self, wish: Move) -> Answer | View:
+    def _move(self, change: Move) -> Answer | View:
         config = self.view.config
-        if not 0 <= wish.shard < self.nshards:
-            return Answer(Code.SHARD_OUT_OF_RANGE, (wish.shard, self.nshards - 1))
-        if wish.gid not in config.groups:
-            return Answer(Code.UNKNOWN_GROUP, (wish.gid,))
-        if config.owner(wish.shard) == wish.gid:
+        if not 0 <= change.shard < self.nshards:
+            return Answer(Code.SHARD_OUT_OF_RANGE, (change.shard, self.nshards - 1))
+        if change.gid not in config.groups:
+            return Answer(Code.UNKNOWN_GROUP, (change.gid,))
+        if config.owner(change.shard) == change.gid:
             return self.view
-        return _next_view(self.view, move(config.shards, wish.shard, wish.gid), list(config.groups))
+        return _next_view(
+            self.view, move(config.shards, change.shard, change.gid), list(config.groups)
+        )
 
     def _update_members(self, update: UpdateMembers) -> Answer | View:
         groups = self.view.directory.groups
@@ -376,53 +378,53 @@ class ControllerMachine:
     # majority is alive and only partitioned from the controller, it keeps serving until it learns
     # of the recovery.
 
-    def _recover(self, wish: Recover) -> Answer | View:
+    def _recover(self, change: Recover) -> Answer | View:
         config, directory = self.view
-        known = directory.groups.get(wish.gid)
+        known = directory.groups.get(change.gid)
         if known is None or known.uuid == RETIRED:
-            return Answer(Code.UNKNOWN_GROUP, (wish.gid,))
-        if known.uuid == wish.uuid:
+            return Answer(Code.UNKNOWN_GROUP, (change.gid,))
+        if known.uuid == change.uuid:
             return self.view  # a repeated command
-        if known.uuid != wish.expected:
-            return Answer(Code.UUID_CHANGED, (wish.gid,))
-        if wish.uuid == RETIRED or any(
-            record.uuid == wish.uuid for record in directory.groups.values()
+        if known.uuid != change.expected:
+            return Answer(Code.UUID_CHANGED, (change.gid,))
+        if change.uuid == RETIRED or any(
+            record.uuid == change.uuid for record in directory.groups.values()
         ):
-            return Answer(Code.UUID_DIFFERS, (wish.gid,))
+            return Answer(Code.UUID_DIFFERS, (change.gid,))
         # Reset the version to 0. Versions are log indexes, and the old group may have reported one
         # beyond the end of the survivor's log.
-        record = GroupRecord(wish.uuid, 0, (wish.member,))
-        view = self._with_directory(groups={**directory.groups, wish.gid: record})
+        record = GroupRecord(change.uuid, 0, (change.member,))
+        view = self._with_directory(groups={**directory.groups, change.gid: record})
         return _next_view(view, config.shards, list(config.groups))
 
-    def _abandon(self, wish: Abandon) -> Answer | View:
+    def _abandon(self, change: Abandon) -> Answer | View:
         config, directory = self.view
-        known = directory.groups.get(wish.gid)
+        known = directory.groups.get(change.gid)
         if known is None or known.uuid == RETIRED:
-            return Answer(Code.UNKNOWN_GROUP, (wish.gid,))
-        if known.uuid != wish.expected:
-            return Answer(Code.UUID_CHANGED, (wish.gid,))
-        staying = [gid for gid in config.groups if gid != wish.gid]
+            return Answer(Code.UNKNOWN_GROUP, (change.gid,))
+        if known.uuid != change.expected:
+            return Answer(Code.UUID_CHANGED, (change.gid,))
+        staying = [gid for gid in config.groups if gid != change.gid]
         if not staying:
-            return Answer(Code.LAST_GROUP, (wish.gid,))
-        kept = dict(wish.kept)
-        for shard in (*kept, *wish.lost):
+            return Answer(Code.LAST_GROUP, (change.gid,))
+        kept = dict(change.kept)
+        for shard in (*kept, *change.lost):
             if shard >= self.nshards:
                 return Answer(Code.SHARD_OUT_OF_RANGE, (shard, self.nshards - 1))
         for holder in kept.values():
-            if holder == wish.gid or holder not in directory.groups:
+            if holder == change.gid or holder not in directory.groups:
                 return Answer(Code.UNKNOWN_GROUP, (holder,))
-        owners, lost = list(config.shards), set(wish.lost)
-        for shard in config.shards_of(wish.gid):
+        owners, lost = list(config.shards), set(change.lost)
+        for shard in config.shards_of(change.gid):
             holder = kept.get(shard, NO_GROUP)
             owners[shard] = holder if holder in staying else NO_GROUP
             if holder == NO_GROUP:
                 lost.add(shard)
         retired = GroupRecord(RETIRED, known.version, ())
-        view = self._with_directory(groups={**directory.groups, wish.gid: retired})
+        view = self._with_directory(groups={**directory.groups, change.gid: retired})
         after = _next_view(view, balance(owners, staying), staying)
         previous = tuple(
-            kept.get(ShardId(shard), NO_GROUP) if gid == wish.gid else gid
+            kept.get(ShardId(shard), NO_GROUP) if gid == change.gid else gid
             for shard, gid in enumerate(after.config.previous)
         )
         gone = sorted({gid for gid in previous if gid != NO_GROUP and gid not in staying})
@@ -431,7 +433,7 @@ class ControllerMachine:
                 after.config,
                 previous=previous,
                 departed={gid: _info(after.directory, gid) for gid in gone},
-                abandoned=(wish.gid,),
+                abandoned=(change.gid,),
                 lost=tuple(sorted(lost)),
             ),
             after.directory,
@@ -548,8 +550,10 @@ def rewrite_restored_rows(
         config = decode_config(row)
         newest = replace(
             config,
-            groups={gid: _reborn(gid, info, groups) for gid, info in config.groups.items()},
-            departed={gid: _reborn(gid, info, groups) for gid, info in config.departed.items()},
+            groups={gid: _restored_info(gid, info, groups) for gid, info in config.groups.items()},
+            departed={
+                gid: _restored_info(gid, info, groups) for gid, info in config.departed.items()
+            },
         )
         rows.put(key, encode_config(newest))
     if newest is not None:
@@ -577,7 +581,7 @@ def rewrite_restored_rows(
     return newest
 
 
-def _reborn(gid: GroupId, info: GroupInfo, groups: Mapping[GroupId, GroupInfo]) -> GroupInfo:
+def _restored_info(gid: GroupId, info: GroupInfo, groups: Mapping[GroupId, GroupInfo]) -> GroupInfo:
     return groups.get(gid, GroupInfo(info.uuid, ()))
 
 
@@ -607,5 +611,5 @@ def _config_key(number: int) -> bytes:
     return b"c" + _NUMBER.pack(number)
 
 
-def _nobody_watches() -> None:
+def _ignore_change() -> None:
     """Do nothing. This is the default `on_change` until a server sets its own."""

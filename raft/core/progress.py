@@ -99,7 +99,7 @@ class Progress:
         assert next_ > self.match
         self.sending = ProgressState.PROBE
         self.next = next_
-        self._forget_flights()
+        self._reset_inflight()
         self.waiting = False
         self.bare = False
         self.staged_round = None
@@ -107,17 +107,17 @@ class Progress:
     def become_replicate(self) -> None:
         self.sending = ProgressState.REPLICATE
         self.next = Index(self.match + 1)
-        self._forget_flights()
+        self._reset_inflight()
         self.waiting = False
         self.staged_round = None
 
     def become_snapshot(self) -> None:
         self.sending = ProgressState.SNAPSHOT
-        self._forget_flights()
+        self._reset_inflight()
         self.waiting = False
         self.staged_round = None
 
-    def _forget_flights(self) -> None:
+    def _reset_inflight(self) -> None:
         self.flights.clear()
         self.flight_bytes = 0
         self.recheck = False

@@ -378,7 +378,7 @@ class LevelDB:
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the rows with `lo <= key < hi`, as they are at the time of the call."""
-        self._make_way()
+        self._prepare_scan()
         writes = self._buffer.written(lo, hi)
         rows = rows_between(
             self._db, lo, hi, reverse=reverse, fill_cache=True, fail=self._fail, large=self._large
@@ -395,7 +395,7 @@ class LevelDB:
         """
         if not ranges:
             return []
-        self._make_way()
+        self._prepare_scan()
         writes: list[Write] = []
         if not self._buffer.is_empty:
             writes = self._buffer.written(min(lo for lo, _ in ranges), max(hi for _, hi in ranges))
@@ -426,7 +426,7 @@ class LevelDB:
             self._fail(error)
         return found
 
-    def _make_way(self) -> None:
+    def _prepare_scan(self) -> None:
         """Submit the write buffer before a range scan if it holds many rows.
 
         A scan must check every buffered row, but only a few rows of a submitted batch. However,
@@ -464,7 +464,7 @@ class LevelDB:
             self._hand_over()
         if self._large.used and self._dead_timer is None:  # a file may have become obsolete
             loop = asyncio.get_running_loop()
-            self._dead_timer = loop.call_later(DEAD_SECONDS, self._flush_at_last)
+            self._dead_timer = loop.call_later(DEAD_SECONDS, self._flush_on_timer)
         if self._behind >= BUFFER_BEHIND_MAX and self.relief is None:
             self.relief = asyncio.get_running_loop().create_future()
 
@@ -495,7 +495,7 @@ class LevelDB:
     def reclaim(self) -> None:
         """Free the space of deleted rows on a nearly full disk. See `Reclaimer.reclaim`."""
         self._reclaimer.reclaim()
-        self._flush_for_the_dead(1)
+        self._flush_obsolete_files(1)
 
     async def flush(self) -> None:
         """Wait until all earlier writes are stored in tables.
@@ -637,23 +637,23 @@ class LevelDB:
             if self._large.used and self.when_large is not None:
                 tell, self.when_large = self.when_large, None
                 tell()
-            self._flush_for_the_dead(DEAD_BYTES_MAX)
+            self._flush_obsolete_files(DEAD_BYTES_MAX)
         if self.relief is not None and self._behind <= BUFFER_BEHIND_MAX // 2:
             relief, self.relief = self.relief, None
             settle(relief, None)
         self._notify_closer()
 
-    def _flush_for_the_dead(self, least: int) -> None:
+    def _flush_obsolete_files(self, least: int) -> None:
         """Flush if at least `least` bytes of obsolete files are waiting for a flush."""
         may = self._flush is None and self._failed is None and not self._db.closed
         if may and self._large.dead_bytes >= least:
             self._flush = self._begin_flush()
 
-    def _flush_at_last(self) -> None:
+    def _flush_on_timer(self) -> None:
         """Submit the buffer, which reveals the obsolete files, and then flush if there are any."""
         self._dead_timer = None
         self._hand_over()
-        self._worker.submit(lambda: None, lambda _: self._flush_for_the_dead(1))
+        self._worker.submit(lambda: None, lambda _: self._flush_obsolete_files(1))
 
     def _begin_flush(self) -> "asyncio.Future[None]":
         self._hand_over()

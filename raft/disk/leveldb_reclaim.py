@@ -110,9 +110,9 @@ class Reclaimer:
     def _tidy(self, lo: bytes, hi: bytes) -> None:
         if not self._closing:
             compact = partial(self._compact_piece, lo, hi)
-            self._tidy_worker().submit(lambda: self._guarded(compact), _told_by_the_next_write)
+            self._compaction_worker().submit(lambda: self._guarded(compact), _ignore_result)
 
-    def _tidy_worker(self) -> Worker:
+    def _compaction_worker(self) -> Worker:
         if self._tidier is None:
             self._tidier = Worker(f"leveldb-{self._path.name}-tidy")
         return self._tidier
@@ -149,7 +149,7 @@ class Reclaimer:
             if self._closing:
                 self._reclaiming = False
             else:
-                self._tidy_worker().submit(lambda: self._guarded(self._compact_all), done)
+                self._compaction_worker().submit(lambda: self._guarded(self._compact_all), done)
 
         self._writer.submit(lambda: None, begin)  # runs after the submitted batches
 
@@ -164,5 +164,5 @@ class Reclaimer:
             self._db.compact_range(start=lo, stop=hi)
 
 
-def _told_by_the_next_write(error: BaseException | None) -> None:
+def _ignore_result(error: BaseException | None) -> None:
     """Ignore a compaction's result. A failure terminates the process or fails the next write."""

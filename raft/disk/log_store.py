@@ -144,7 +144,7 @@ class LogStore:
         self._outstanding: dict[asyncio.Future[None], asyncio.Future[None]] = {}
         """Maps the future of each unfinished save to the sync that it waits for."""
         self._dropped: dict[GroupId, ReplicaId] = {}  # tombstones that may not be durable yet
-        self._graves = read_dropped_ranges(disk)
+        self._dropped_ranges = read_dropped_ranges(disk)
         self._sign = sign_of(disk.get(IDENTITY_KEY) or bytes(5))
         self._flags = flags_of(disk.get(IDENTITY_KEY) or bytes(5))
 
@@ -326,7 +326,9 @@ class LogStore:
             (group_key(START, gid), encode_start(gid, first)),
             (group_key(TAIL, gid), encode_tail(gid, group.tail)),
         ]
-        if gid in self._graves:  # delete old entries now, or they would mix with the new ones
+        if (
+            gid in self._dropped_ranges
+        ):  # delete old entries now, or they would mix with the new ones
             rows += self._swept(gid, None)
         return self._sync(group, rows, state)
 
@@ -341,7 +343,7 @@ class LogStore:
         end = group.tail.last.index + 1
         rows: list[Write] = [(key, encode_number(key, highest)), (grave, encode_number(grave, end))]
         rows += [(group_key(kind, gid), None) for kind in (REPLICA, HARD_STATE, START, TAIL)]
-        self._graves[gid] = DroppedLogRange(group.swept, end)
+        self._dropped_ranges[gid] = DroppedLogRange(group.swept, end)
         return self._sync(group, rows, None, dropped=True)
 
     def sweep(self, rows_max: int) -> bool:
@@ -351,7 +353,7 @@ class LogStore:
             Whether there were any.
         """
         rows: list[Write] = []
-        for gid in list(self._graves):
+        for gid in list(self._dropped_ranges):
             if len(rows) < rows_max:
                 rows += self._swept(gid, rows_max - len(rows))
         for group in self._groups.values():
@@ -368,13 +370,13 @@ class LogStore:
         Args:
             rows_max: The maximum number of entries, or None for all that remain.
         """
-        lo, end = self._graves[gid]
+        lo, end = self._dropped_ranges[gid]
         hi = end if rows_max is None else min(end, lo + rows_max)
         rows: list[Write] = list(_deletes(gid, lo, hi))
         if hi < end:
-            self._graves[gid] = DroppedLogRange(hi, end)
+            self._dropped_ranges[gid] = DroppedLogRange(hi, end)
         else:
-            del self._graves[gid]
+            del self._dropped_ranges[gid]
             rows.append((group_key(DROPPED_RANGE, gid), None))
         return rows
 

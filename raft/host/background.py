@@ -33,7 +33,7 @@ def start_supervised_task(begin: Callable[[], Work], without_it: str) -> "asynci
     A single error must not end a periodic job. For example, a log that is never compacted again
     would fill the disk days later.
     """
-    work = _kept_up(begin, without_it)
+    work = _supervise(begin, without_it)
     with contextlib.suppress(AttributeError):  # a compiled coroutine cannot be renamed
         setattr(work, "__qualname__", begin.__qualname__)  # noqa: B010  (no coroutine's type has it)
     return start_background_task(work, without_it)
@@ -47,7 +47,7 @@ async def cancel_and_wait(*tasks: "asyncio.Task[Any] | None") -> None:
     await asyncio.gather(*begun, return_exceptions=True)
 
 
-async def _kept_up(begin: Callable[[], Work], without_it: str) -> None:
+async def _supervise(begin: Callable[[], Work], without_it: str) -> None:
     pause = PAUSE_SECONDS
     while (error := await _failure(begin())) is not None:
         message = f"{without_it}; retrying in {pause:g} s"

@@ -161,11 +161,12 @@ class Host:
         self._deadlines: Deadlines[Replica] = Deadlines()
         self._closed = False
         self._dropping: dict[GroupId, None] = {}  # drops that are not yet durable
-        self._cramped: dict[NodeId, None] = {}  # nodes that last reported a full disk
+        self._full_nodes: dict[NodeId, None] = {}  # nodes that last reported a full disk
         self._orphans = True  # whether the data disk may hold data of dropped replicas
         self._sweep = OrphanSweep(data_disk)
         self._housekeeper = start_supervised_task(
-            self._keep_house, "log compaction failed, so the Raft logs on this node keep growing"
+            self._run_housekeeping,
+            "log compaction failed, so the Raft logs on this node keep growing",
         )
 
     def messages_dropped(self) -> "Counter[str]":
@@ -335,16 +336,16 @@ class Host:
             self.dropped[ANOTHERS_NAME] += 1
             return
         if not frame.roomy:
-            self._cramped[frame.node] = None
-        elif self._cramped:
-            self._cramped.pop(frame.node, None)
+            self._full_nodes[frame.node] = None
+        elif self._full_nodes:
+            self._full_nodes.pop(frame.node, None)
         for parcel in frame.parcels:
-            if speaker and not self._is_of(parcel, speaker):
+            if speaker and not self._may_come_from(parcel, speaker):
                 self.dropped[ANOTHERS_NAME] += 1
             else:
                 self.deliver(parcel, frame.address)
 
-    def _is_of(self, parcel: Envelope, node: str) -> bool:
+    def _may_come_from(self, parcel: Envelope, node: str) -> bool:
         """Return whether the message's source replica could be on `node`.
 
         Only the committed membership is trusted, because an ID in an entry that is later truncated
@@ -395,13 +396,13 @@ class Host:
         Every frame reports the sender's state, so a delayed or lost frame is soon corrected. A node
         that has never sent one is assumed to have space.
         """
-        if not self._cramped and self._codec.roomy():
+        if not self._full_nodes and self._codec.roomy():
             return True
         core = self.replicas[gid].core
         cramped = {
             member.id
             for member in members(core.membership).values()
-            if member.node in self._cramped
+            if member.node in self._full_nodes
             or (member.node == self.node and not self._codec.roomy())
         }
         now = self._loop.time()
@@ -452,7 +453,7 @@ class Host:
                 self._loop.call_soon(self._apply_turn)
             else:
                 self._hold_back(on=True)
-                relief.add_done_callback(lambda _: self._relieved())
+                relief.add_done_callback(lambda _: self._resume_applying())
                 self._loop.call_later(BEHIND_SECONDS_MAX, self._still_behind, relief)
 
     def _hold_back(self, *, on: bool) -> None:
@@ -463,7 +464,7 @@ class Host:
         for replica in self.replicas.values():
             replica.core.hold_back(on=on)
 
-    def _relieved(self) -> None:
+    def _resume_applying(self) -> None:
         self._hold_back(on=False)
         self._apply_turn()
 
@@ -526,7 +527,7 @@ class Host:
 
     # Housekeeping
 
-    async def _keep_house(self) -> None:
+    async def _run_housekeeping(self) -> None:
         """Periodically compact long logs and collect garbage in small batches."""
         while True:
             await asyncio.sleep(HOUSEKEEPING_SECONDS)

@@ -160,7 +160,7 @@ class Replica:
         try:
             machine.reload(store.reader)
         except StopReplica as error:  # this version cannot use the stored state
-            self._fall_silent(error)
+            self._stop_on_error(error)
 
     # Status
 
@@ -343,7 +343,7 @@ class Replica:
             elif not isinstance(content, InstallSnapshot):  # only the local driver may step it
                 self.core.step(content, self._loop.time())
         except Exception as error:
-            self._fall_silent(error)
+            self._stop_on_error(error)
         self._wake(self)
 
     def _take_heartbeat(self, heartbeat: Heartbeat, address: str, now: float) -> None:
@@ -385,7 +385,7 @@ class Replica:
                 self._wake(self)
                 core.timeout(now)
         except Exception as error:
-            self._fall_silent(error)
+            self._stop_on_error(error)
         return core.deadline
 
     def turn(self) -> None:
@@ -395,7 +395,7 @@ class Replica:
         try:
             self._turn()
         except Exception as error:
-            self._fall_silent(error)
+            self._stop_on_error(error)
 
     @property
     def may_apply(self) -> bool:
@@ -457,7 +457,7 @@ class Replica:
                 self.store.commit(deletes, self.store.applied, None)
             return bool(deletes)
         except Exception as error:
-            self._fall_silent(error)
+            self._stop_on_error(error)
             return False
 
     def stop(self, because: str) -> None:
@@ -479,9 +479,9 @@ class Replica:
         try:
             act()
         except Exception as error:
-            self._fall_silent(error)
+            self._stop_on_error(error)
 
-    def _fall_silent(self, error: Exception) -> None:
+    def _stop_on_error(self, error: Exception) -> None:
         """Stop this replica after an error, leaving the node's other replicas running."""
         log.error("group %d: replica %d stopped", self.gid, self.id, exc_info=error)
         self.stop(f"{type(error).__name__}: {error}")
@@ -642,14 +642,14 @@ class Replica:
         self._machine.apply(entries, rows)
         self.store.commit(rows.writes(), last.id, membership)
         if awaited and last.data in awaited:
-            self._give_state(last.data)
+            self._deliver_captures(last.data)
         self.core.applied_to(last.index)
         self.transfers.receiver.reached(last.index)
         self.reads.serve(self.applied)
         if self.core.commit > last.index:
             self._wake(self)  # applying freed the core's window, and more entries are waiting
 
-    def _give_state(self, data: bytes) -> None:
+    def _deliver_captures(self, data: bytes) -> None:
         takers = [take for awaited, take in self._awaited if awaited == data]
         self._awaited = [waiting for waiting in self._awaited if waiting[0] != data]
         for take in takers:
