@@ -425,7 +425,7 @@ class LeaderLink(Link[Pending]):
             self._leader is None and members and members[self._turn % len(members)] == failed
         ):
             self._leader = None
-            # Also after a leader failed, since the member that named it may be stale.
+            # Advance even if the leader failed: the member that named it may be stale.
             self._turn += 1
             if members and self._turn % len(members) == 0:
                 self._report_failed_round()

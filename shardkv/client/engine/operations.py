@@ -459,7 +459,7 @@ class Operations:
             pending.doubtful = not isinstance(attempt.outcome, Unreachable)
             self._give_up(pending, "the client was closed")
         elif seconds <= 0 and isinstance(attempt.outcome, Unknown):
-            # The caller's timeout ended the wait, which is no evidence against the leader.
+            # The caller's timeout ended the wait, so do not treat the leader as failed.
             pending.doubtful = True
             self._expired(pending)
         else:

@@ -75,7 +75,7 @@ class HeldKeys:
             del self._writing[key]
 
     def wrote(self, key: bytes, version: Version) -> None:
-        """Record a write. Of two concurrent writes, the one with the higher version came later."""
+        """Record a write, keeping the higher version if two writes ran concurrently."""
         self.versions[key] = max(version, self.versions.get(key, version))
 
     def lost(self, asked: Mapping[bytes, Version], gone: Iterable[bytes]) -> list[bytes]:

@@ -165,7 +165,7 @@ class Transaction:
         if name not in notes.rows:
             row = await self._read(name)
             notes.expect_open()
-            notes.rows.setdefault(name, row)  # Of two concurrent reads, the first one counts.
+            notes.rows.setdefault(name, row)  # The first of concurrent reads wins.
         value = notes.rows[name].value
         return default if value is None else value
 
