@@ -296,7 +296,7 @@ def test_where_no_backup_can_be(cluster: Cluster, tmp_path: Path) -> None:
     refused(backup("/dev/full"), 1, "exists and is not a directory")
     refused(backup(tmp_path / "full" / ".." / "b"), 2, "'..'")
     refused(backup(tmp_path / "link"), 1, "not empty")
-    refused(backup("-"), 2, "a backup is a directory")
+    refused(backup("-"), 2, "a backup must be a directory")
     refused(backup(tmp_path / "none" / "b"), 2, "not a directory; create it first")
     refused(backup(tmp_path / "b3"), 1, "not part of a backup")
     refused(backup(""), 2)

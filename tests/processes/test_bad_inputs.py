@@ -624,7 +624,7 @@ def test_a_change_that_was_decided_and_cut_off_is_run_again(cluster: Cluster) ->
         assert (again.status, again.out) == (0, b"config %s\n" % number), again
         assert again.err == "shardkv ctl join: nothing to do: the groups have already joined\n"
     tried = cluster.cli("ctl", "join", "1=n1,n2,n3", "--dry-run")
-    assert (tried.status, tried.out) == (0, b"config %s: it is so already\n" % number), tried
+    assert (tried.status, tried.out) == (0, b"config %s: no changes needed\n" % number), tried
 
 
 def test_members_that_cannot_go_stay(cluster: Cluster) -> None:
@@ -699,7 +699,7 @@ def test_a_group_on_a_node_that_is_down_is_finished_by_asking_again(cluster: Clu
     assert ended.status == 3 and ended.seconds < 5, ended
     assert cluster.cli("ctl", "query").out == before.out
     status = cluster.cli("status", "--timeout", "2")
-    assert status.status == 1 and "does not answer" in status.err
+    assert status.status == 1 and "is not responding" in status.err
     cluster.restart("n3")
     ended = cluster.cli(*words, "--timeout", "20")
     assert ended.status == 0, ended

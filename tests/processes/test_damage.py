@@ -322,7 +322,7 @@ def test_an_old_copy_put_back_counts_no_more_and_status_says_so(warm: Warm, tmp_
         def status() -> str:
             return warm.run("status", "--endpoints", ",".join(cluster.endpoints)).err
 
-        complaint = f"group 1 on {victim} lost entries that it had acknowledged"
+        complaint = f"group 1 on {victim} lost acknowledged log entries"
         wait_for(lambda: complaint in status(), "a complaint of the leader")
         assert run(append(cluster, "c")) == leader, "the others serve"
 

@@ -148,7 +148,7 @@ def assert_it_says_so(cluster: Cluster, name: str) -> None:
     assert "free_percent_min" in warning and "writes are rejected" in warning
     assert json.loads(probed("/readyz"))["status"] == "healthy", "to restart it would help nobody"
     assert b"\nshardkv_disk_full 1.0\n" in probed("/metrics")
-    said = b"its disk is below free_percent_min: it takes no clients' writes"
+    said = b"below free_percent_min, so the node rejects client writes"
     wait_for(lambda: said in cluster.cli("ctl", "explain", name).out, f"{name} explained")
 
 

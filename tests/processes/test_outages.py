@@ -110,7 +110,7 @@ def test_to_wait_for_a_cluster_may_begin_before_any_node_answers(tmp_path: Path)
                 in waiting.stderr.readline()
             )
             cluster.start("--nodes", "3")
-            assert waiting.communicate(timeout=60)[0] == "every group is whole\n"
+            assert waiting.communicate(timeout=60)[0] == "every group is healthy\n"
 
 
 def test_a_cluster_whose_data_is_elsewhere_is_found(tmp_path: Path) -> None:
@@ -120,7 +120,7 @@ def test_a_cluster_whose_data_is_elsewhere_is_found(tmp_path: Path) -> None:
         lines = cluster.complaints().splitlines()
         assert f"export SHARDKV_ENDPOINTS={','.join(cluster.endpoints)}" in lines
 
-        assert "no cluster: give --endpoints" in told(cluster, "get", "a")[1]
+        assert "no cluster found: pass --endpoints" in told(cluster, "get", "a")[1]
         cluster.directory = data
         assert told(cluster, "put", "a", "1") == (0, "")
 

@@ -84,25 +84,25 @@ def test_two_of_three_nodes_are_lost_and_the_third_goes_on(tmp_path: Path) -> No
         run(fill(cluster))
         identity = cluster.cluster.hex()
         lose(cluster, "n2", "n3")
-        refused(cluster.cli("ctl", "recover", "plan", "1"), 3, "controller does not answer")
+        refused(cluster.cli("ctl", "recover", "plan", "1"), 3, "controller is not responding")
 
         said = done(cluster.cli("ctl", "recover", "plan", "0"))
         assert "n1: replica 1" in said
         assert "n2: no response" in said
         assert "MAY BE LOST: acknowledged writes in entries" in said
         apply = ("ctl", "recover", "apply")
-        refused(cluster.cli(*apply, "0", "--cluster", "00" * 16), 1, "is not the id")
+        refused(cluster.cli(*apply, "0", "--cluster", "00" * 16), 1, "is not the ID")
         refused(cluster.cli(*apply, "0"), 2, "--cluster")
-        assert "goes on from n1" in done(cluster.cli(*apply, "0", "--cluster", identity))
+        assert "recovered from n1" in done(cluster.cli(*apply, "0", "--cluster", identity))
 
         for gid in ("1", "2"):
             plan = json.loads(done(cluster.cli("ctl", "recover", "plan", gid, "--json")))
             assert (plan["choice"], plan["alive"]) == ("n1", False)
             assert plan["acknowledged_may_be_gone"] is True
             foretold = done(cluster.cli(*apply, gid, "--cluster", identity, "--dry-run"))
-            assert "MAY BE LOST" in foretold and f"group {gid}: go on from n1" in foretold
+            assert "MAY BE LOST" in foretold and f"group {gid}: recover from n1" in foretold
             ended = cluster.cli(*apply, gid, "--cluster", identity, "--timeout", "30")
-            assert f"group {gid} goes on from n1, in configuration" in done(ended)
+            assert f"group {gid} recovered from n1, in configuration" in done(ended)
         refused(cluster.cli(*apply, "1", "--cluster", identity), 1, "nothing to recover")
         history = json.loads(done(cluster.cli("ctl", "query", "--json")))
         first = json.loads(done(cluster.cli("ctl", "query", "1", "--json")))
@@ -122,14 +122,14 @@ def test_two_of_three_nodes_are_lost_and_the_third_goes_on(tmp_path: Path) -> No
         refused(
             cluster.cli(*apply, "0", "--cluster", identity, "--nodes", "n4,n4"),
             1,
-            "names one twice",
+            "must not contain duplicates",
         )
         nodes = ("--nodes", "n4,n5", "--timeout", "60")
         for gid in ("0", "1", "2"):
             grow = (*apply, gid, "--cluster", identity, *nodes)
             wait_for(partial(succeeds, cluster, grow), f"group {gid} grown", 60)
-            assert done(cluster.cli(*grow)) == f"group {gid} goes on from n1, on n1,n4,n5\n"
-            assert done(cluster.cli(*grow, "--dry-run")) == f"group {gid}: grow it to n1,n4,n5\n"
+            assert done(cluster.cli(*grow)) == f"group {gid} recovered from n1, on n1,n4,n5\n"
+            assert done(cluster.cli(*grow, "--dry-run")) == f"group {gid}: expand to n1,n4,n5\n"
         cluster.kill("n1")
         ports = [cluster.base_port + 10 * number for number in (3, 4)]
         with shardkv.connect([f"127.0.0.1:{port}" for port in ports]) as kv:
@@ -177,7 +177,7 @@ def test_the_longest_survivor_is_found_in_a_directory_too(tmp_path: Path) -> Non
         refused(cluster.cli(*plan, "--data-dir", str(tmp_path)), 4, "not initialized")
         stranger = tmp_path / "stranger"
         node_directory.create(stranger, cluster=b"another's id....", settings={"node": "n2"})
-        refused(cluster.cli(*plan, "--data-dir", str(stranger)), 1, "of another cluster")
+        refused(cluster.cli(*plan, "--data-dir", str(stranger)), 1, "belongs to another cluster")
         cluster.restart("n2")  # and with it a majority lives: all is well
         with shardkv.connect(cluster.endpoints[:2]) as kv:
             assert kv.get("late 49") == b"x"
@@ -211,7 +211,9 @@ def test_a_group_that_is_lost_whole_is_given_up(tmp_path: Path) -> None:
         refused(
             cluster.cli("ctl", "recover", "apply", "1", "--cluster", identity), 1, "no running node"
         )
-        refused(cluster.cli("ctl", "abandon", "9", "--cluster", identity), 1, "no group 9")
+        refused(
+            cluster.cli("ctl", "abandon", "9", "--cluster", identity), 1, "group 9 does not exist"
+        )
         refused(cluster.cli("ctl", "abandon", "1"), 2, "--cluster")
         refused(cluster.cli("ctl", "abandon", "0", "--cluster", identity), 2, "from 1 to")
 
@@ -221,8 +223,8 @@ def test_a_group_that_is_lost_whole_is_given_up(tmp_path: Path) -> None:
         said = done(cluster.cli(*abandon))
 
         number = config["config"] + 1
-        assert foretold == [f"config {number} would give group 1 up", *said.splitlines()[1:]]
-        assert said.startswith(f"config {config['config'] + 1}\nlost, begun anew empty: shards ")
+        assert foretold == [f"config {number} would abandon group 1", *said.splitlines()[1:]]
+        assert said.startswith(f"config {config['config'] + 1}\nlost and reset to empty: shards ")
         after = json.loads(done(cluster.cli("ctl", "query", "--json")))
         assert list(after["groups"]) == ["2"]
         assert set(after["shards"]) == {2}
@@ -233,7 +235,10 @@ def test_a_group_that_is_lost_whole_is_given_up(tmp_path: Path) -> None:
             assert kv.put(b"key 1", b"again") > SPAN
             assert kv.get(b"key 1") == b"again"
         again = cluster.cli("ctl", "abandon", "1", "--cluster", identity)
-        assert (again.status, again.out) == (0, b"nothing to do: group 1 was given up\n"), again
+        assert (again.status, again.out) == (
+            0,
+            b"nothing to do: group 1 was already abandoned\n",
+        ), again
         refused(cluster.cli("ctl", "abandon", "2", "--cluster", identity), 1)
         refused(cluster.cli("ctl", "join", "1=n1,n2,n3"), 1)
 
@@ -257,9 +262,11 @@ def test_a_majority_that_lives_is_not_recovered(tmp_path: Path) -> None:
         apply = ("ctl", "recover", "apply")
         for how in ((), ("--dry-run",)):
             refused(cluster.cli(*apply, "1", "--cluster", identity, *how), 1, "nothing to recover")
-        refused(cluster.cli(*apply, "7", "--cluster", identity), 1, "no group 7")
+        refused(cluster.cli(*apply, "7", "--cluster", identity), 1, "group 7 does not exist")
         refused(cluster.cli(*apply, "x", "--cluster", identity), 2)
-        refused(cluster.cli(*apply, "1", "--cluster", identity, "--nodes", "n9"), 1, "no node 'n9'")
+        refused(
+            cluster.cli(*apply, "1", "--cluster", identity, "--nodes", "n9"), 1, "unknown node 'n9'"
+        )
 
         with shardkv.connect(cluster.endpoints[:2]) as kv:
             kv.put("a", "b")

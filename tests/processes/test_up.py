@@ -128,7 +128,7 @@ def _an_import(cluster: Cluster, tmp_path: Path) -> None:
     (site / "link").symlink_to(site / "b")
     whole = cluster.cli("import", str(site), "--prefix", "again/")
     assert (whole.status, whole.out[:16]) == (0, b"3 files, 6 bytes"), "there was no more to write"
-    assert "skipped 'link': a link to a directory\n" in whole.err
+    assert "skipped 'link': symbolic link to a directory\n" in whole.err
     (site / "large").write_bytes(bytes(1024 * 1024 + 1))
     larger = cluster.cli("import", str(site), "--prefix", "again/")
     assert (larger.status, larger.out[:22]) == (0, b"4 files, 1048583 bytes")
@@ -139,16 +139,18 @@ def _an_import(cluster: Cluster, tmp_path: Path) -> None:
 def _batches(cluster: Cluster) -> None:
     """Whatever fits into one batch is done as one; more is not, and it is said so."""
     pair = ("{pair}a", "1", "{pair}b", "2")
-    assert b"2 operations, done as one\n" in ask(cluster, "batch", *pair, "--consistency", "all")
+    assert b"2 operations, applied atomically\n" in ask(
+        cluster, "batch", *pair, "--consistency", "all"
+    )
     late = cluster.cli("batch", *pair, "--if-version", "{pair}b", "7")
     assert late.status == 1
-    assert b"none of it done" in late.out
+    assert b"not applied" in late.out
     assert "'{pair}b': the key is at version " in late.err
     keys = [word for number in range(20) for word in (f"scattered {number}", "v")]
-    assert b" shards, all of it done as one\n" in ask(cluster, "batch", *keys, "--atomic")
+    assert b" shards, whole batch: applied atomically\n" in ask(cluster, "batch", *keys, "--atomic")
     many = [word for number in range(129) for word in (f"scattered {number}", "v")]
     assert "a batch must have 1 to 128 operations" in refusal(cluster, "batch", *many, "--atomic")
-    assert ask(cluster, "batch", *many).startswith(b"not atomic as a whole: the keys lie in ")
+    assert ask(cluster, "batch", *many).startswith(b"not atomic as a whole: the keys span ")
     told = json.loads(ask(cluster, "batch", "--delete", "{pair}a", "--json"))
     assert (told["atomic"], told["done"]) == (True, True)
     assert ask(cluster, "get", "{pair}b", "--consistency", "quorum") == b"2"

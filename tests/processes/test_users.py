@@ -69,7 +69,7 @@ def test_a_newcomer_protects_it_at_a_terminal(cluster: Cluster) -> None:
     with Terminal(
         ["user", "add", "ada", "--operate", "--password"], columns=99, lines=9, **env
     ) as t:
-        for prompt in (b"New password of ada", b"Once more: "):
+        for prompt in (b"New password for ada", b"Retype password: "):
             t.wait_for(prompt)
             t.press(PASSWORD)
         assert t.ends() == 0 and b"logged in as ada" in t.output
@@ -79,7 +79,7 @@ def test_a_newcomer_protects_it_at_a_terminal(cluster: Cluster) -> None:
     with Terminal(["access", "on"], columns=99, lines=9, **env) as t:
         t.wait_for(b"[y/N]")
         t.press(b"y\n")
-        assert t.ends() == 0 and b"may operate: ops, ada" in t.output
+        assert t.ends() == 0 and b"operators: ops, ada" in t.output
 
     (kept,) = (logins / "shardkv").iterdir()
     assert kept.stat().st_mode & 0o777 == 0o600 and b"horse" not in kept.read_bytes()
@@ -148,7 +148,7 @@ def test_who_has_no_right_sees_the_cluster_and_is_refused_all_else(cluster: Clus
 
     for line in sees:
         seen = cluster.cli(*line.split(), **env)
-        assert seen.status == 0 and b"does not answer" not in seen.out, (line, seen)
+        assert seen.status == 0 and b"is not responding" not in seen.out, (line, seen)
     for line in operates:
         assert told(cluster.cli(*line.split(), **env)) == (1, refusal), line
     for line in (*sees, *operates, "get a", "put a b", "watch a", "files ls", "bench"):
@@ -199,7 +199,7 @@ def test_a_node_that_lags_is_named_and_knows_a_new_user_at_once(cluster: Cluster
         cluster.resume("n3")
 
     assert "late" in ask(cluster, 3, "/whoami", token)
-    assert added.status == 3 and "done, but not yet at n3:" in added.err
+    assert added.status == 3 and "committed but has not reached n3;" in added.err
 
 
 def test_it_is_protected_after_a_restart(cluster: Cluster) -> None:

@@ -52,8 +52,8 @@ def test_a_replica_that_differs_is_named_and_the_command_replaces_it(tmp_path: P
             for number in range(60):
                 await kv.put(f"k{number}", "x" * 10_000)
             told = await asyncio.to_thread(verified, cluster, 0)
-            assert "the controller (group 0): alike on n1, n2, n3 at entry " in told
-            assert "group 1: 8 shards alike on " in told
+            assert "the controller (group 0): identical on n1, n2, n3 at entry " in told
+            assert "group 1: 8 shards identical on " in told
 
             status = await asyncio.to_thread(cluster.cli, "status", "--json")
             assert json.loads(status.out)["differences"] == []

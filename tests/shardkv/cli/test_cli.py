@@ -197,9 +197,9 @@ def test_the_version(capsys: pytest.CaptureFixture[str], arguments: list[str]) -
         pytest.param(["put", "k"], "Missing argument 'VALUE'", id="put without a value"),
         pytest.param(["get"], "Missing argument 'KEY'", id="get without a key"),
         pytest.param(["get", "k", "--tiemout", "1"], "No such option", id="an unknown option"),
-        pytest.param(["put", "n", "-5"], "goes after --: `shardkv put -- KEY VALUE`",
+        pytest.param(["put", "n", "-5"], "starts with a dash: `shardkv put -- KEY VALUE`",
                      id="a value below 0"),
-        pytest.param(["put", "greeting", "hello", "world"], "with blanks in it goes into quotes",
+        pytest.param(["put", "greeting", "hello", "world"], "quote a value that contains spaces",
                      id="a value of two words"),
         pytest.param(["probe"], "Choose from: live, ready", id="a message of several lines"),
         pytest.param(["ctl", "join", "3=n1"], "shardkv ctl join: no cluster", id="a verb is named"),
@@ -223,7 +223,7 @@ def test_the_version(capsys: pytest.CaptureFixture[str], arguments: list[str]) -
             ]
         ),
         *(
-            pytest.param([*command, option, "1", option, "1"], f"{option} is given 2 times",
+            pytest.param([*command, option, "1", option, "1"], f"{option} was given 2 times",
                          id=f"{command[0]} {option} twice")
             for command, option in [
                 (["put", "k", "v"], "--if-version"), (["put", "k", "v"], "--request-id"),
@@ -233,13 +233,14 @@ def test_the_version(capsys: pytest.CaptureFixture[str], arguments: list[str]) -
             ]
         ),
         pytest.param(["batch", "k", "v", "--if-version", "k", "1", "--if-version", "k", "2"],
-                     "--if-version is given twice for 'k'", id="a batch's condition twice"),
-        pytest.param(["delete", "a", "b", "--if-version", "1"], "--if-version is about one key",
+                     "--if-version was given twice for 'k'", id="a batch's condition twice"),
+        pytest.param(["delete", "a", "b", "--if-version", "1"],
+                     "--if-version requires a single key",
                      id="one version for two keys"),
         pytest.param(["put", "k", "v", "--ttl", "2w"], "such as 500ms, 5m, 12h or 7d",
                      id="a ttl in weeks"),
         pytest.param(["txn", "--put", "k"], "see `shardkv txn --help`", id="a put without value"),
-        pytest.param(["get", "--escaped", "a\\q"], "has a backslash that begins no escape",
+        pytest.param(["get", "--escaped", "a\\q"], "contains an invalid escape sequence",
                      id="an escape that `list` never prints"),
         *(
             pytest.param(["get", "k", "--timeout", text], "must be a number of seconds above 0",
@@ -287,47 +288,50 @@ def test_the_version(capsys: pytest.CaptureFixture[str], arguments: list[str]) -
         pytest.param(["ctl", "join", "n4,n5"], "must be GID=NODE,NODE,...", id="no gid"),
         pytest.param(["ctl", "join", "3=n4,,n5"], "an empty node name", id="no node"),
         pytest.param(["ctl", "join", "-3=n4"], "No such option", id="a negative gid"),
-        pytest.param(["ctl", "leave", "x"], "must be a whole number", id="leave of no number"),
+        pytest.param(["ctl", "leave", "x"], "must be a decimal integer", id="leave of no number"),
         pytest.param(["ctl", "move", "1", str(2**31)], "must be from 0 to", id="gid too large"),
         pytest.param(["ctl", "replace", "n1"], "Missing argument 'NEW'", id="replace by whom"),
         pytest.param(["ctl", "replace", "x:n1", "n2"], "'x:n1': the group", id="of no group"),
         pytest.param(["ctl", "replace", "-1:n1", "n2"], "No such option", id="of group -1"),
         pytest.param(["ctl", "transfer", str(2**31), "n1"], "must be from 0 to", id="no such gid"),
-        pytest.param(["ctl", "add-replica", "one", "n1"], "must be a whole number", id="a word"),
+        pytest.param(["ctl", "add-replica", "one", "n1"], "must be a decimal integer", id="a word"),
         pytest.param(["import", "absent"], "no such directory", id="import from nowhere"),
         *(
             pytest.param(["list", "--limit", text], "", id=f"list of {text!r}")
             for text in ["0", "-1", "1e3", "", "x", str(2**64)]
         ),
         pytest.param(["get", "k", "--consistency", "strong"], "is not one of", id="no consistency"),
-        pytest.param(["get", "k", "--max-age", "2"], "needs --consistency stale", id="not stale"),
+        pytest.param(["get", "k", "--max-age", "2"], "requires --consistency stale",
+                     id="not stale"),
         *(
             pytest.param(["get", "k", "--consistency", "stale", "--max-age", text],
                          "must be a number of seconds", id=f"an age of {text!r}")
             for text in ["-1", "NaN", "inf", "", "1e3", "86401"]
         ),
         pytest.param(["get", "k", "--consistency", "quorum", "--max-age", "2"],
-                     "needs --consistency stale", id="a quorum is not stale"),
+                     "requires --consistency stale", id="a quorum is not stale"),
         pytest.param(["put", "k", "v", "--consistency", "stale"], "is not one of", id="stale put"),
         pytest.param(["batch"], "nothing to do", id="a batch of nothing"),
         pytest.param(["batch", "k", "v", "l"], "the last key, 'l', has no value", id="half a pair"),
-        pytest.param(["batch", "k", "v", "--if-version", "k", "x"], "must be a whole number",
+        pytest.param(["batch", "k", "v", "--if-version", "k", "x"], "must be a decimal integer",
                      id="a batch if x"),
-        pytest.param(["batch", "k", "v", "--if-version", "l", "1"], "is about no key written",
+        pytest.param(["batch", "k", "v", "--if-version", "l", "1"], "the batch does not write",
                      id="a condition of another key"),
-        pytest.param(["batch", "k", "-", "l", "-"], "can be one value only", id="stdin twice"),
-        pytest.param(["backup", "verify"], "one DIR is needed", id="verify what"),
-        pytest.param(["backup", "verify", ""], "one DIR is needed", id="verify an unset variable"),
+        pytest.param(["batch", "k", "-", "l", "-"], "only one value can be read", id="stdin twice"),
+        pytest.param(["backup", "verify"], "expected exactly one DIR", id="verify what"),
+        pytest.param(["backup", "verify", ""], "expected exactly one DIR",
+                     id="verify an unset variable"),
         pytest.param(["top", "--interval", "0"], "must be a number of seconds", id="top at once"),
-        pytest.param(["top"], "no cluster: give --endpoints", id="top of none"),
+        pytest.param(["top"], "no cluster found: pass --endpoints", id="top of none"),
         pytest.param(["export", "", ""], "must be a path", id="export to nowhere"),
         pytest.param(["export", "p"], "Missing argument", id="export of no place"),
-        pytest.param(["get", "k"], "no cluster: give --endpoints or SHARDKV_ENDPOINTS", id="none"),
+        pytest.param(["get", "k"], "no cluster found: pass --endpoints, set SHARDKV_ENDPOINTS",
+                     id="none"),
         pytest.param(["up", "--nodes", "2", "--replicas", "3", "--data", "d"],
                      "--replicas 3 requires at least 3 nodes, but the cluster has 2",
                      id="too few nodes"),
         pytest.param(["init", "--data", "d", "--node", "N 1", "--join", DEAD],
-                     "--client is needed", id="a name without a number"),
+                     "--client is required", id="a name without a number"),
         pytest.param(["init", "--data", "d", "--node", "n\x1b", "--client", "h:1", "--join", DEAD],
                      "--node: 'n\\x1b' must be 1 to 63", id="no name"),
         pytest.param(["init", "--data", "d", "--node", "n1", "--client", "0.0.0.0:1", "--join",
@@ -446,7 +450,7 @@ def test_a_node_beside_machines_of_their_own_says_where_it_is() -> None:
     """By its number alone it would be at a loopback address, where nobody else reaches it."""
     known = {f"n{at}": f"10.0.0.{at}:7400" for at in (1, 2, 3)}
 
-    with pytest.raises(ConfigError, match=r"--client is needed.* 10\.0\.0\.1:7400"):
+    with pytest.raises(ConfigError, match=r"--client is required.* 10\.0\.0\.1:7400"):
         default_address("n4", known)
     assert (
         default_address("n4", {"n1": "127.0.0.1:7400", "n2": "127.0.0.1:7410"}) == "127.0.0.1:7430"
@@ -509,11 +513,11 @@ def test_nodes_whose_directories_are_here_are_found(capsys: pytest.CaptureFixtur
 @pytest.mark.parametrize(
     ("flags", "why"),
     [
-        ("-write-quorum=3", "of 3 copies 2 are enough"),
-        ("--read-quorum 4 -replicas 5", "of 5 copies 3 are enough"),
+        ("-write-quorum=3", "2 of 3 replicas are enough"),
+        ("--read-quorum 4 -replicas 5", "3 of 5 replicas are enough"),
         ("-address=:8080", "must be HOST:PORT"),
-        ("-address=0.0.0.0:8080", "SHARDKV_LISTEN_HOST=0.0.0.0 opens its ports"),
-        ("-address=localhost:45536", "SHARDKV_HTTP is needed, too"),
+        ("-address=0.0.0.0:8080", "set SHARDKV_LISTEN_HOST=0.0.0.0"),
+        ("-address=localhost:45536", "requires SHARDKV_HTTP to be set"),
         ("-seed-nodes=localhost", "must be HOST:PORT"),
     ],
 )
@@ -543,7 +547,7 @@ def test_a_damaged_cluster_file_is_2(capsys: pytest.CaptureFixture[str]) -> None
     status, _, err = said(capsys, "get", "k")
 
     assert status == 2
-    assert "data/cluster.yaml line 2: no YAML" in err
+    assert "data/cluster.yaml line 2: invalid YAML" in err
 
 
 def test_a_value_that_is_too_long_is_refused_before_anything_is_sent(
@@ -592,15 +596,15 @@ def test_who_finds_a_port_taken_hears_of_the_flag_that_chooses_another(
 
     assert status == Exit.IN_USE
     assert f"cannot listen on 127.0.0.1:{port}" in err
-    assert "choose another port by --base-port" in err
+    assert "choose another port with --base-port" in err
 
 
 def test_an_address_that_is_not_this_machine_s_is_no_port_in_use() -> None:
-    """Of a cloud's public address `stop what listens there` sent people to look for a process."""
+    """For a cloud's public address, the hint must not send users looking for a process."""
     taken = report_for(AddressInUse("127.0.0.1:7400"))
     elsewhere = report_for(CannotListen("203.0.113.7:7400", "Cannot assign requested address"))
 
-    assert "stop what listens there" in taken.hint
+    assert "stop the process that uses the port" in taken.hint
     assert "stop" not in elsewhere.hint and "listen_host" in elsewhere.hint
     assert taken.status == elsewhere.status == Exit.IN_USE
 
@@ -624,7 +628,7 @@ def test_who_waits_for_one_node_is_not_asked_whether_the_cluster_runs() -> None:
     late = report_for(Unavailable("no answer in time"))
 
     assert (waited.message, waited.hint) == ("not complete in time: n4 does not answer", "")
-    assert "is the cluster running" in silent.hint
+    assert "check that the cluster is running" in silent.hint
     assert late.hint == "", "nodes answered"
     assert (waited.status, waited.code) == (silent.status, silent.code)
 
@@ -656,7 +660,7 @@ def test_help_goes_as_deep_as_the_commands(capsys: pytest.CaptureFixture[str]) -
     assert said(capsys, "help", "ctl", "recover", "plan") == said(
         capsys, "ctl", "recover", "plan", "--help"
     )
-    assert "no commands of its own" in said(capsys, "help", "put", "greeting")[2]
+    assert "has no subcommands" in said(capsys, "help", "put", "greeting")[2]
 
 
 def test_the_help_of_a_node_has_the_defaults_of_its_settings(
@@ -665,9 +669,9 @@ def test_the_help_of_a_node_has_the_defaults_of_its_settings(
     """But for its addresses: each node has its own."""
     out = " ".join(said(capsys, "node", "--help")[1].split())
 
-    assert "tells its group that it lives. [default: 100 ms]" in out
+    assert "between Raft leader heartbeats. [default: 100 ms]" in out
     assert "--heal true|false" in out
-    assert "Where clients connect. --peer" in out
+    assert "Address for client connections. --peer" in out
 
 
 @pytest.mark.slow

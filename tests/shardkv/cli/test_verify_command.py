@@ -26,9 +26,9 @@ ALONE = NodeStatus(
 @pytest.mark.parametrize(
     ("gid", "says"),
     [
-        (1, "group 1: not compared: it has no leader: 1 of 3 nodes is responding, "
+        (1, "group 1: not compared: the group has no leader: 1 of 3 nodes is responding, "
             "but a quorum needs 2: start n2 or n3"),
-        (7, "group 7: not compared: no node that answers has a replica of it"),
+        (7, "group 7: not compared: no responding node has a replica of the group"),
     ],
 )  # fmt: skip
 def test_a_group_without_a_leader_is_told_with_what_it_needs(gid: int, says: str) -> None:

@@ -168,10 +168,10 @@ def test_a_leader_that_is_full_is_not_said_to_be_missing() -> None:
     alone = explain_missing_plan(Survey({"n1": None, "n2": both("n2"), "n3": None}, {}, None, ()))
 
     assert told == (
-        "n1 leads the controller's group, and does not say what it plans "
+        "n1 is the controller leader but did not report its plan "
         "(RESOURCE_EXHAUSTED: 1024 clients are connected)"
     )
-    assert alone.startswith("nobody leads the controller's group: nothing is mended until")
+    assert alone.startswith("the controller has no leader, so self-healing is paused")
     assert alone.endswith("1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3")
 
 

@@ -61,9 +61,9 @@ def test_what_the_file_or_the_environment_says_counts(own: Path, shared: Path) -
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        ("client: 127.0.0.1:7400", "client is of one node, and `up` runs several"),
-        ("seeds: ['h:1']", "seeds is of one node"),
-        ("tls_cert: /c", "leave it out, and set SHARDKV_TLS_CERT"),
+        ("client: 127.0.0.1:7400", "client is a per-node setting, but `up` runs several"),
+        ("seeds: ['h:1']", "seeds is a per-node setting"),
+        ("tls_cert: /c", "remove it from the file and set SHARDKV_TLS_CERT"),
         ("heartbeat_ms: 5000", "at least 3 x heartbeat_ms"),
         ("hartbeat_ms: 5", "did you mean 'heartbeat_ms'?"),
     ],
@@ -128,6 +128,6 @@ def test_settings_may_come_through_a_pipe(own: Path) -> None:
     settings = sources.load(flags={"node": "n2"}, file=pipe).config
 
     assert settings.heartbeat_ms == 50
-    with pytest.raises(ConfigError, match="name a file that stays"):
+    with pytest.raises(ConfigError, match="must be a regular file"):
         check_for_all(pipe)
     os.close(reading)
