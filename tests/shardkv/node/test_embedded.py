@@ -423,7 +423,7 @@ def test_a_store_whose_log_was_deleted_is_refused(tmp_path: Path) -> None:
     for log in (path / "log").glob("*.log"):
         log.unlink()
 
-    with pytest.raises(shardkv.DataUnusable, match=r"promise is unknown|empty"):
+    with pytest.raises(shardkv.DataUnusable, match=r"the promise file records write|empty"):
         shardkv.open(path)
 
 
