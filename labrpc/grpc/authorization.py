@@ -78,7 +78,5 @@ class Authorizer(Protocol):
         ...
 
     def listen(self, changed: Callable[[], None]) -> Callable[[], None]:
-        """Call `changed` whenever peers must be reauthorized. Return a function that
-        unsubscribes.
-        """
+        """Call `changed` whenever peers must be reauthorized; return an unsubscribe function."""
         ...

@@ -81,9 +81,7 @@ class BlockingPool:
     # On any thread
 
     def borrow(self, address: str) -> BlockingConnection | None:
-        """Take an idle connection for this thread's exclusive use, or return None if there is
-        none.
-        """
+        """Take an idle connection for this thread's exclusive use, if there is one."""
         node = self._nodes.get(address)
         if node is None:
             return None

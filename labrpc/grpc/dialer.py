@@ -135,8 +135,10 @@ class Stream:
     async def exchange_hellos(
         self, kind: StreamKind, identity: Identity, book: AddressBook, *, direct: bool
     ) -> wire.Hello:
-        """Authenticate, check the peer and return its `Hello`; raise `WrongPeer` or
-        `StreamLost`.
+        """Authenticate, check the peer's identity and return its `Hello`.
+
+        Raises:
+            WrongPeer, StreamLost: See `greet`.
         """
         hello = identity.hello(self._address)
         try:
@@ -183,9 +185,7 @@ class Stream:
         return said
 
     async def each(self, take: Take) -> NoReturn:
-        """Pass each message to `take` as it arrives, and raise `StreamLost` when the stream
-        closes.
-        """
+        """Pass each message to `take`, and raise `StreamLost` when the stream closes."""
         if self._direct is not None:
             await self._direct.each(take)
             raise await self._end_of_direct()

@@ -1,6 +1,4 @@
-"""The connection handshake, which checks that two processes share a cluster and protocol
-version.
-"""
+"""The connection handshake, which checks the peer's cluster ID and protocol version."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -30,9 +28,7 @@ _SHOWN_CHARACTERS_MAX: Final = 64
 
 
 class Violation(Exception):
-    """The peer violated the protocol. The message is generated locally, so it is safe to send
-    back.
-    """
+    """The peer violated the protocol. The error message is safe to send to the peer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,9 +60,7 @@ class Identity:
         )
 
     def mismatch(self, hello: wire.Hello) -> str | None:
-        """Return why the sender of `hello` is incompatible with this process, or None if it is
-        not.
-        """
+        """Return why the sender of `hello` is incompatible, or None if it is compatible."""
         sender = hello.sender[:_SHOWN_CHARACTERS_MAX]
         # Wire format: clients match both messages up to the colon (`shardctrler/rejections.py`),
         # and nodes and the CLI search every refusal for the word "mismatch".

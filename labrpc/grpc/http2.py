@@ -95,9 +95,7 @@ class Call:
         return self._messages.popleft()
 
     async def write(self, message: bytes) -> None:
-        """Send a message, subject to flow control. Raise `InvalidStateError` if the stream
-        closes.
-        """
+        """Send a message with flow control. Raise `InvalidStateError` if the stream closes."""
         await self._send(_PREFIX.pack(0, len(message)) + message)
 
     async def done_writing(self) -> None:
@@ -452,9 +450,7 @@ class Channel:
             self._http.begin(call, self._request(method))
 
     async def _dial(self) -> str:
-        """Make one connection attempt, and return the error text to use if it left no
-        connection.
-        """
+        """Make one connection attempt, and return the error text to report if it failed."""
         host, _, port = self._address.rpartition(":")
         host = host.removeprefix("[").removesuffix("]")
 

@@ -21,8 +21,7 @@ _CODE_BITS: Final = (
     20, 24, 20, 21, 22, 21, 21, 23, 22, 22, 25, 25, 24, 24, 26, 23,
     26, 27, 26, 26, 27, 27, 27, 27, 27, 28, 27, 27, 27, 27, 27, 26,
 )  # fmt: skip
-"""The code length of each byte value (appendix B). The code is canonical, so the lengths determine
-it."""
+"""The code length of each byte value (appendix B), which determines the canonical code."""
 
 
 def decode(data: bytes) -> bytes:

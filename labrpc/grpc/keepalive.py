@@ -20,8 +20,9 @@ LOOK_SECONDS: Final = 1.0
 
 _IS_LINUX: Final = sys.platform == "linux"
 _INFO: Final = Struct("=2x2B20x I 28x I 60x Q 16x I")
-"""Fields of Linux's `tcp_info`: retransmits, probes, unacked, last_ack_recv, bytes_acked,
-notsent.
+"""The layout of the fields that are needed from Linux's `tcp_info`.
+
+They are retransmits, probes, unacked, last_ack_recv, bytes_acked and notsent.
 """
 
 

@@ -1,6 +1,4 @@
-"""The gRPC server for one port: calls, channels, the typed service, health checks and
-reflection.
-"""
+"""The gRPC server: calls, channels, the typed service, health checks and reflection."""
 
 import logging
 from typing import Final
@@ -32,8 +30,9 @@ log = logging.getLogger(__name__)
 
 
 class GrpcServer:
-    """A server at one address. A node has one for peers and one for clients, with separate
-    limits.
+    """A server that listens at one address.
+
+    A node has one for peers and one for clients, each with its own limits.
     """
 
     def __init__(
@@ -83,9 +82,7 @@ class GrpcServer:
         self._wire.frame_handler = handler
 
     def listen_by_name(self, handler: NamedFrameHandler) -> None:
-        """Like `listen`, but also pass the name under which the sender was admitted
-        (`Tls.admits`).
-        """
+        """Like `listen`, but also pass the sender's name, as checked by `Tls.admits`."""
         self._wire.named_frame_handler = handler
 
     def has_feed_from(self, name: str) -> bool:

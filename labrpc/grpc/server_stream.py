@@ -237,9 +237,7 @@ class ServerStream:
         return True
 
     def _send(self) -> None:
-        """Send the responses from this loop iteration, or pass them to the writer task if
-        blocked.
-        """
+        """Send the queued responses, or pass them to the writer task under backpressure."""
         self._sends = False
         while self._answers and not self._gathered.is_set():
             if self._messages.has_room:

@@ -43,9 +43,7 @@ class TlsPort:
         self.strangers = 0
 
     async def open(self, host: str | None, port: int, *, backlog: int = 100) -> None:
-        """Listen on all addresses of `host`, or of this machine if it is None. May raise
-        `OSError`.
-        """
+        """Listen on all addresses of `host` (None for this machine), or raise `OSError`."""
         loop = asyncio.get_running_loop()
         found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         try:

@@ -116,9 +116,7 @@ class SimDrive:
         self, rng: Random, *, on_failure: Callable[[DiskFailed], None] | None = None
     ) -> None:
         self.sync_seconds = SYNC_SECONDS
-        """The latency of a synced batch or slot write, in virtual seconds. Raise it for a slow
-        disk.
-        """
+        """The latency of a sync in virtual seconds. Raise it to simulate a slow disk."""
         self.flush_seconds = FLUSH_SECONDS
         self.room = inf
         """Free space in bytes. A larger write fails, but a later, smaller one may succeed."""
@@ -163,9 +161,7 @@ class SimDrive:
     # Faults
 
     def crash(self) -> None:
-        """Simulate a power failure: invalidate the handles and lose some or all non-durable
-        data.
-        """
+        """Simulate a power failure, which invalidates handles and may lose unsynced data."""
         for name, disk in self._disks.items():
             for batch in disk.die():
                 self._volumes[name].journal.append(_Journaled(batch, durable=False))
@@ -430,9 +426,7 @@ class SimDisk:
         return SimDiskSnapshot(self._rows.share())
 
     def write(self, batch: Sequence[Write]) -> None:
-        """Apply a batch atomically. It is visible immediately, and durable after a later
-        `flush`.
-        """
+        """Apply a batch atomically. It is visible now, and durable after a later `flush`."""
         if self._dead:
             return  # a dead process cannot write
         made = tuple([(key, _octets(value)) for key, value in batch])
@@ -567,9 +561,7 @@ class SimDiskSnapshot:
 
 
 class SimSlot:
-    """A small record that is overwritten in place and may be torn by a crash. It implements
-    `Slot`.
-    """
+    """A `Slot`: a small record that is overwritten in place and may be torn by a crash."""
 
     def __init__(self, drive: SimDrive, name: str) -> None:
         self._drive, self._name = drive, name

@@ -52,13 +52,9 @@ class Fate(NamedTuple):
     """Extra delays and duplicates for a call, beyond the faults of the labs' network."""
 
     arrivals: tuple[float, ...] = (0.0,)
-    """The delay in seconds of each copy of the request. The caller gets the first copy's
-    response.
-    """
+    """The delay in seconds of each copy of the request. Only the first is responded to."""
     answer: float = 0.0
-    """The delay of the response in seconds. It arrives regardless of what happens in the
-    meantime.
-    """
+    """The delay of the response in seconds. Later faults do not prevent its arrival."""
 
 
 class LabServer:
@@ -92,9 +88,7 @@ class LabEnd:
         self._network, self.name = network, name
 
     def call(self, method: str, body: bytes) -> "asyncio.Future[bytes | None]":
-        """Make a call. The future resolves to the response, or to None if the outcome is
-        unknown.
-        """
+        """Make a call. The future yields the response, or None for an unknown outcome."""
         return self._network.call(self, method, body)
 
 
@@ -118,9 +112,7 @@ class LabNetwork:
         self.long_reordering = False
         self.watches: list[CallWatch] = []
         self.fates: Callable[[Hashable, str], Fate] | None = None
-        """Returns the `Fate` of a call from its endpoint and method. If None, no faults are
-        added.
-        """
+        """An optional function that chooses a call's `Fate` from its endpoint and method."""
         self._rng = rng
         self._loop = asyncio.get_running_loop()
         self._cleaned_up = False

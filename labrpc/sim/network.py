@@ -48,17 +48,14 @@ class Faults:
     loss: float = 0.0
     """The probability that a frame, request or response is silently lost."""
     duplication: float = 0.0
-    """The probability that a frame arrives twice. Calls are duplicated only by their own
-    retries.
-    """
+    """The probability that a frame arrives twice. Only retries duplicate calls."""
     reordering: float = 0.0
-    """The probability that a frame is overtaken, after a delay of up to
-    `reordering_seconds_max`.
-    """
+    """The probability that a frame is reordered, by up to `reordering_seconds_max`."""
     reordering_seconds_max: float = 0.05
     long_delay: float = 0.0
-    """The probability of an extra delay of up to `long_delay_seconds_max`. Later frames wait
-    too.
+    """The probability that a message is delayed by up to `long_delay_seconds_max`.
+
+    The frames behind it wait too.
     """
     long_delay_seconds_max: float = 2.0
     bytes_per_second: int = BYTES_PER_SECOND
@@ -152,9 +149,7 @@ class SimNetwork:
     def __init__(self, chance: Chance, faults: Faults = HEALTHY) -> None:
         self.counts = Counts()
         self.on_mistake: Callable[[Address, str, Exception], None] | None = None
-        """Called with the address, method and exception if a handler fails. It is logged either
-        way.
-        """
+        """An optional callback for handler exceptions, which are logged in any case."""
         self.on_link: Callable[[Address, Address, bool], None] | None = None
         """An optional callback for each link that is cut (False) or repaired (True)."""
         self.retransmits = False
@@ -490,9 +485,7 @@ class _Call:
         self.loop = asyncio.get_running_loop()
         self.answer: asyncio.Future[bytes] = self.loop.create_future()
         self.certainly_unsent = False
-        """Whether the request was lost in a way that the caller can detect, as a failure to
-        connect.
-        """
+        """Whether the request was lost in a way that the caller sees as a failure to connect."""
         self._server: SimTransport | None = None
 
     def send(self) -> None:
@@ -521,9 +514,7 @@ class _Call:
         self.loop.call_later(delay, self._arrive, context=server.context)
 
     def _retransmit(self) -> None:
-        """Send a stalled request after TCP's backoff, unless the sender has died in the
-        meantime.
-        """
+        """Send a stalled request after TCP's backoff, unless the sender has died."""
         if self.caller.alive:
             link = self.caller.network.link(self.caller.address, self.to)
             self.loop.call_later(link.rng.uniform(0, RETRANSMIT_SECONDS_MAX), self.send)

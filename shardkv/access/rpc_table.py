@@ -41,8 +41,10 @@ class Startup(Enum):
     DEFERRED = auto()
     """The node responds with UNAVAILABLE, so the caller retries."""
     UNREGISTERED = auto()
-    """The node responds with UNIMPLEMENTED, like a version that lacks the RPC. Do not use this if
-    callers infer the node's version from that code."""
+    """The node responds with UNIMPLEMENTED, like a version that lacks the RPC.
+
+    Do not use this if callers infer the node's version from that code.
+    """
 
 
 class Rpc(NamedTuple):

@@ -65,9 +65,7 @@ CONDITIONAL_ATTEMPTS: Final = 3
 AT_ONCE: Final = 32
 """How many writes of one shard are delivered concurrently."""
 WAIT_SECONDS: Final = 1.0
-"""The delay before retrying a write that was rejected for a transient reason, such as a full
-disk.
-"""
+"""The delay before retrying a write after a transient error, such as a full disk."""
 
 
 class _KeyLock:

@@ -26,9 +26,7 @@ _CRC_BYTES: Final = 4
 
 
 def load_hints(disk: Reader) -> Iterator[tuple[bytes, KeyHints | None]]:
-    """Yield each key that has hinted writes on a disk, with its queue or None if that is
-    corrupt.
-    """
+    """Yield each key that has hinted writes on a disk, with its queue (None if corrupt)."""
     for row_key, row in disk.range(APPLICATION, bytes([APPLICATION[0] + 1])):
         yield row_key[len(APPLICATION) :], decoded(row)
 

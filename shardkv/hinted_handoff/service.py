@@ -55,8 +55,9 @@ class HintedHandoffService:
         return encode_hinted_reply(told._replace(node=self._keeper.node), method)
 
     def _refuse_if_stopping(self) -> None:
-        """Reject the call with UNAVAILABLE, which makes clients of every version try another
-        node.
+        """Reject calls during shutdown.
+
+        Clients of every version try another node when they receive UNAVAILABLE.
         """
         if self._keeper.is_stopping:
             raise Refused("UNAVAILABLE", f"{self._keeper.node} is shutting down")
@@ -84,8 +85,9 @@ class HintedHandoffService:
         own: Base = NO_BASE,
         stamp: Stamp = NO_STAMP,
     ) -> HintedReply | None:
-        """Like `HintNodes.ask`, but on this node. HTTP and typed gRPC requests call this
-        directly.
+        """Execute a request on this node, like `HintNodes.ask`.
+
+        HTTP and typed gRPC requests call this directly.
         """
         keeper = self._keeper
         if act is HintedOp.PEEK:

@@ -91,9 +91,7 @@ The list is empty if the source returned nothing usable.
 
 
 def _is_of_rows(step: MigrationStep) -> bool:
-    """Return whether the step is a pull in the bulk phase, when the source still serves the
-    shard.
-    """
+    """Return whether the step pulls data rows, as opposed to change rows."""
     return isinstance(step, Pull) and counter_at(step.cursor) is None
 
 
@@ -130,9 +128,7 @@ class _UnresponsiveGroup:
 
 
 class _OwnerHistory:
-    """The owners of an outgoing shard since it was reassigned, as far as the history was
-    scanned.
-    """
+    """The later owners of an outgoing shard, from the configurations scanned so far."""
 
     __slots__ = ("ask", "number", "owners")
 
@@ -181,9 +177,7 @@ class MigrationDriver:
         await cancel_and_wait(*[task for _, task in (*self._steps.values(), *self._ahead.values())])
 
     def look(self) -> None:
-        """Start every due step that is not running, or cancel all steps if this is not the
-        leader.
-        """
+        """Start the due steps that are not running, or cancel all steps on a non-leader."""
         if self._closed:
             return
         if not self._server.rsm.leads:
@@ -346,9 +340,7 @@ class MigrationDriver:
         return await self._propose(encode(Configure(encode_config(config))))
 
     async def _pull(self, pull: Pull) -> bool:
-        """Stage the next batch. In the change-row phase, also ask the source to freeze the
-        shard.
-        """
+        """Stage the next batch. When pulling change rows, also request the freeze."""
         near = counter_at(pull.cursor) is not None
         if near:
             self._server.holds.begin(pull.shard)
@@ -600,9 +592,7 @@ class MigrationDriver:
     # Progress reporting
 
     def progress(self, shard: ShardId, record: ShardRecord) -> Progress:
-        """Return the progress of an incoming transfer. Only the replica that pulls it has a
-        rate.
-        """
+        """Return an incoming transfer's progress. Only the pulling replica knows the rate."""
         meter = self._meters.get(shard)
         if meter is None or meter.copy_id != record.copy_id:
             meter = ProgressMeter(record.copy_id, self._loop.time())

@@ -21,7 +21,7 @@ GATEWAY: Final = "redis-gateway"
 GATEWAY_ITSELF: Final = "redis-gateway-itself"
 """The sender name on connections that a gateway keeps open for unauthenticated clients.
 
-These exist even without any such client, so they are no reason to leave authentication off.
+These exist even without any such client, so they must not prevent enabling authentication.
 """
 
 

@@ -28,9 +28,7 @@ Reading a chunk blocks the node's clients for about 1 ms.
 
 
 class PauseTransactions(NamedTuple):
-    """Request to start no cross-group transaction for `ms` milliseconds, or to resume if it is
-    0.
-    """
+    """Request to pause new cross-group transactions for `ms` ms, or to resume them if 0."""
 
     gid: int
     ms: int

@@ -316,9 +316,7 @@ class Part(NamedTuple):
 
 
 class TransactionId(NamedTuple):
-    """The unique ID of a transaction: the home shard, session and sequence number of its
-    `Commit`.
-    """
+    """A transaction's unique ID: the home shard, session and sequence number of its `Commit`."""
 
     home: ShardId
     session: SessionId

@@ -492,8 +492,10 @@ def message(
 
 
 pack: Final[Callable[[object], bytes]] = msgpack.Packer().pack
-"""`msgpack.packb` would create a packer for each message. Threads may share this one, because it
-holds the GIL throughout a call."""
+"""A shared msgpack encoder, because `msgpack.packb` creates a packer for each message.
+
+It is thread-safe, because it holds the GIL throughout a call.
+"""
 
 
 def unpack(body: bytes, count: int, *, most: int = 0) -> list[Any]:

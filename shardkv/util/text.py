@@ -78,9 +78,7 @@ def unescaped(text: str) -> bytes:
 
 
 def escaped(character: str) -> str:
-    """Return a character's ASCII escape: `\\n`, `\\x1b`, `\\u202e`, or `\\xff` for invalid
-    UTF-8.
-    """
+    """Return an ASCII escape: `\\n`, `\\x1b`, `\\u202e`, or `\\xff` for invalid UTF-8."""
     if character in _ESCAPES:
         return _ESCAPES[character]
     code = ord(character)
