@@ -28,7 +28,7 @@ class PeerInfo(NamedTuple):
     """The peer's remote address, in gRPC's notation."""
 
     def __repr__(self) -> str:
-        return f"Partner({self.sender!r:.64}, {self.address})"
+        return f"PeerInfo({self.sender!r:.64}, {self.address})"
 
 
 Connected = Collection[tuple[PeerInfo, float]]

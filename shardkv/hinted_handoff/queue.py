@@ -359,7 +359,7 @@ class HintedWriteQueue:
         except Unavailable as error:
             self._deliveries.withdraw(attempt)
             raise OutcomeUnknown(
-                f"the write may have been applied, and could not be stored as a hint: {error}"
+                f"the key's group may have applied the write, but {error}"
             ) from None
         attempt.note = partial(self._note, key)
         attempt.noted()
@@ -394,14 +394,14 @@ class HintedWriteQueue:
             return
         if self._size + grown > HINTED_BYTES_MAX or keys > HINTED_KEYS_MAX:
             raise Unavailable(
-                f"the key's group has no quorum, and the hinted writes on {self.node} are at "
-                f"their limit ({len(self._kept)} keys, {self._size} bytes); the write was not "
-                "accepted"
+                "this node cannot store the write: the key's group has no quorum, and the hinted "
+                f"writes on {self.node} are at their limit "
+                f"({len(self._kept)} keys, {self._size} bytes)"
             )
         if not self._roomy():
             raise Unavailable(
-                f"the key's group has no quorum, and the disk of {self.node} is full; the "
-                "write was not accepted"
+                "this node cannot store the write: the key's group has no quorum, and the disk of "
+                f"{self.node} is full"
             )
 
     def _become(self, key: bytes, held: KeyHints | None) -> "asyncio.Future[None]":

@@ -326,12 +326,12 @@ def test_frames_have_limits_of_their_own(cluster: Cluster) -> None:
             await hand.send(key, Get(key))
             async with nothing_happens(cluster):
                 assert len((await hand.send(key, *[Get(key)] * 1024)).results) == 1024
-                with pytest.raises(Refused, match="a frame holds 1 to 1024 operations"):
+                with pytest.raises(Refused, match="a frame must contain 1 to 1024 operations"):
                     await hand.send(key, *[Get(key)] * 1025)
-                with pytest.raises(Refused, match="a frame holds 1 to 1024 operations"):
+                with pytest.raises(Refused, match="a frame must contain 1 to 1024 operations"):
                     await hand.send(key)
                 third = hand.put(key, filled("v", 700_000))
-                with pytest.raises(Refused, match="a frame is at most 2097152 bytes, not 2"):
+                with pytest.raises(Refused, match="a frame must be at most 2097152 bytes, got 2"):
                     await hand.send(key, third, third, third)
                 to = cluster.nodes[hand.leader(key)].client
                 for junk in (b"", b"\xc1", b"\x00" * 100, os.urandom(5000), b"\x93" * 10_000):
