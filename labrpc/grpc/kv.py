@@ -141,9 +141,8 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
             if timeout <= 0:  # the client has stopped waiting, and this node is overloaded
                 text = "the deadline passed before the request was started; it had no effect"
                 await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, text)
-            share = (
-                ConnectionInFlight()
-            )  # one per call, because gRPC itself limits the calls on a connection
+            # Use one per call, because gRPC itself limits the calls on a connection.
+            share = ConnectionInFlight()
             try:
                 work.admit(share, len(raw))
             except Stopping as stopping:

@@ -106,9 +106,8 @@ def _covers(prefixes: tuple[bytes, ...], key: bytes, *, whole: bool) -> bool:
 
 
 def _channel_and_stamp(key: bytes) -> bytes:
-    return key[len(CHANNELS) :].removeprefix(
-        b"\0"
-    )  # the format of `shardkv/redis/data/pubsub_messages.py`
+    # The key format is defined in `shardkv/redis/data/pubsub_messages.py`.
+    return key[len(CHANNELS) :].removeprefix(b"\0")
 
 
 def _begins_channels(prefixes: tuple[bytes, ...], key: bytes) -> bool:
