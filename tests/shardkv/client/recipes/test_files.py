@@ -391,6 +391,7 @@ def test_a_renewal_on_its_way_does_not_end_what_was_made_to_stay(
     give_life = Clerk.give_life
     held_up: list[asyncio.Task[Any]] = []
     renews = asyncio.Event()
+    writers: list[Clerk] = []
 
     async def late(kv: Clerk, keys: Any, ms: int | None, **named: Any) -> Any:
         """As a frame that waits at its node: it is done even if its sender gives up."""
@@ -399,13 +400,14 @@ def test_a_renewal_on_its_way_does_not_end_what_was_made_to_stay(
             await asyncio.sleep(0.5)
             return await give_life(kv, keys, ms, **named)
 
-        if not ms:
+        if not ms or kv not in writers:  # a client of another test may still be renewing keys
             return await give_life(kv, keys, ms, **named)
         held_up.append(asyncio.ensure_future(on_its_way()))
         renews.set()
         return await asyncio.shield(held_up[-1])
 
     async def story(kv: Clerk) -> None:
+        writers.append(kv)
         monkeypatch.setattr(Clerk, "give_life", late)
         async with kv.files.open("f", "wb") as f:
             await f.write(LONG)
