@@ -170,8 +170,8 @@ def test_a_port_that_asks_for_no_certificate_takes_who_knows_its_ca(pki: Pki) ->
         pytest.param("node", None, SPEAKS_TLS, id="in the clear to a port that speaks TLS"),
         pytest.param(None, "client", SPEAKS_PLAIN, id="TLS to a port that does not"),
         pytest.param("node", "ca_only", "requires a client certificate", id="no certificate"),
-        pytest.param("node", "stranger", "this end shows was not signed", id="of another CA"),
-        pytest.param("node", "expired", "end shows has expired", id="one that has expired"),
+        pytest.param("node", "stranger", "local certificate was not signed", id="of another CA"),
+        pytest.param("node", "expired", "local certificate has expired", id="one that has expired"),
         pytest.param(
             "foreign", "client", "not signed by the trusted CA", id="a port of another CA"
         ),
