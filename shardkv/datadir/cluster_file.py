@@ -73,9 +73,7 @@ class ClusterFile:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The client addresses of the listed nodes in order, followed by those of later
-        additions.
-        """
+        """The client addresses of the listed nodes in order, then those of later additions."""
         own = (place.client for place in self.nodes.values())
         return tuple(dict.fromkeys((*own, *self.newcomers)))
 

@@ -160,9 +160,7 @@ class DatabaseSizes:
 
 
 def directory_bytes(directory: Path) -> int:
-    """Return the total size of the files under a directory, ignoring any that are deleted
-    meanwhile.
-    """
+    """Return the total size of the files under a directory, tolerating concurrent deletes."""
     total = 0
     for place, _, files in os.walk(directory):
         for file in files:

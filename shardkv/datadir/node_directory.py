@@ -324,9 +324,7 @@ def remembered_endpoints(directory: Path) -> list[str]:
 
 
 class NodeLock:
-    """An exclusive lock on a running node's directory. The OS releases it when the process
-    exits.
-    """
+    """An exclusive lock on a node's directory. The OS releases it when the process exits."""
 
     def __init__(self, directory: Path) -> None:
         """Acquire the lock.
@@ -441,8 +439,7 @@ class NodeDatabases:
 
 
 async def verify_all_rows(disk: LevelDB) -> None:
-    """Read every row once, so that a damaged table is detected at startup instead of by a later
-    read.
+    """Read every row once, so that a damaged table is detected at startup.
 
     LevelDB verifies each block as it is read, and a bad block terminates the process. The scan
     reads about 300 MB per second and yields to the event loop, so a starting node still responds to

@@ -64,7 +64,5 @@ def write(directory: Path, secret: bytes) -> None:
 
 
 def proof(secret: bytes, cluster: bytes, sender: str) -> Callable[[str], bytes] | None:
-    """Return a function that computes `sender`'s node proof for an address, or None without a
-    secret.
-    """
+    """Return a function from an address to `sender`'s proof, or None without a secret."""
     return (lambda to: node_proof(secret, cluster, sender, to)) if secret else None

@@ -64,9 +64,7 @@ def read(directory: Path) -> DirectoryContents:
 
 
 def _check_room(directory: Path, copy: Path) -> None:
-    """Check the free space first: a truncated copy would look damaged, and the node might be
-    abandoned.
-    """
+    """Check for space: a truncated copy looks damaged, and the node might be abandoned."""
     sizes = [(path.suffix, path.stat().st_size) for path in _files(directory)]
     # Opening the copy rewrites the contents of LevelDB's WAL as tables.
     needed = sum(size * (2 if suffix == ".log" else 1) for suffix, size in sizes) + SPARE_BYTES

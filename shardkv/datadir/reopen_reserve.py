@@ -55,9 +55,7 @@ class ReopenReserve:
         return self._roomy
 
     def _needed(self) -> int:
-        """Return the bytes needed to flush the WALs, run one compaction and finish pending
-        writes.
-        """
+        """Return the bytes needed to flush the WALs, compact once and finish pending writes."""
         sizes = {file: file.stat().st_size for file in self._directory.glob("*/*")}
         logs = sum(size for file, size in sizes.items() if file.suffix == ".log")
         return logs + min(sum(sizes.values()), MERGED_BYTES_MAX) + ARRIVING_BYTES

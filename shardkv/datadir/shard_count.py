@@ -165,9 +165,7 @@ def agreed(statuses: Iterable[NodeStatus | None]) -> int | None:
 
 
 async def _held(log_store: LogStore, data_disk: Disk, *, logs_too: bool) -> int | None:
-    """Return the number of shards according to the local replicas, or None if they have no
-    configuration.
-    """
+    """Return the number of shards from the local replicas, or None without a configuration."""
     gids = [record.gid for record in log_store.replicas()]
     groups = [gid for gid in gids if gid != CONTROLLER]
     for gid in groups:

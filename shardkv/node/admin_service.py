@@ -125,8 +125,7 @@ class AdminService:
         return self._facts()._replace(replicas=replicas)
 
     async def create_group(self, command: CreateGroup) -> GroupCreated:
-        """Bootstrap a group with this node as its only voter, under a new UUID that is synced to
-        disk.
+        """Bootstrap a group with this node as its only voter, under a new, durable UUID.
 
         If the group already exists here, return its UUID.
         """
@@ -355,8 +354,7 @@ class AdminService:
 
 
 def standing_of(id: ReplicaId, replica: Replica) -> str:
-    """Return the status of replica `id` in `replica`'s committed membership; see
-    `MembershipStatus`.
+    """Return the `MembershipStatus` value for `id` in `replica`'s committed membership.
 
     Only a committed membership counts, because an uncommitted addition or removal may be rolled
     back.

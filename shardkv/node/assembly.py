@@ -301,16 +301,13 @@ class GroupServices:
         return self._errands
 
     def _clean_by(self) -> Clerk:
-        """Return the client for file record lookups and file garbage collection, created on first
-        use.
-        """
+        """Return the client for file records and garbage collection, created on first use."""
         if self._cleaner is None:
             self._cleaner = Clerk(self.transport, self.client, rng=self._rng, routing=self._routing)
         return self._cleaner
 
     def _publish_feature_level(self, machine: StoreMachine) -> None:
-        """Write the format marker once a local group accepts commands that older versions cannot
-        read.
+        """Write the format marker once a group accepts commands that older versions cannot read.
 
         An older version then reports why it cannot use the directory.
         """
@@ -402,9 +399,7 @@ class GroupServices:
         return 0 if group is None else group.server.machine.number
 
     def page(self, number: ConfigNumber) -> Page:
-        """Look up a configuration in the feed's cache and among those applied by the local
-        groups.
-        """
+        """Look up a configuration in the feed's cache and in the local groups."""
         applied = [
             config
             for group in self.groups.values()
@@ -424,9 +419,7 @@ class GroupServices:
         await rsm.read()
 
     def stands_at(self, gid: GroupId) -> int:
-        """Return the latest configuration number in a group's state, including the controller (gid
-        0).
-        """
+        """Return the latest configuration number of a group or of the controller (gid 0)."""
         if gid == CONTROLLER and self._controller_rsm is not None:
             machine = self._controller_rsm.machine
             assert isinstance(machine, ControllerMachine), machine

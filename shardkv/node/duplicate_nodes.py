@@ -105,9 +105,7 @@ class DuplicateNodeDetector:
             await cancel_and_wait(self._task)
 
     def _heard(self) -> None:
-        """Check each directory update, because the two processes keep overwriting each other's
-        address.
-        """
+        """Check every directory update, since the processes keep overwriting each other."""
         view = self._feed.view
         found = view.directory.nodes.get(NodeId(self._node)) if view is not None else None
         if found is not None and found.client not in ("", self._client):

@@ -148,9 +148,7 @@ async def _in_memory(shards: int | None, timeout: float) -> AsyncIterator[Clerk]
 
 
 def _advice(error: BaseException) -> str:
-    """Return a storage error's message, with the advice for cluster nodes adapted to an embedded
-    store.
-    """
+    """Return a storage error's message with its advice adapted to an embedded store."""
     text = str(error).replace(START_AGAIN, PUT_BACK)
     return text.replace(node_directory.NEW_NODE, "open a new store")
 
@@ -171,9 +169,7 @@ async def _locked(directory: Path, shards: int | None, timeout: float) -> AsyncI
 
 
 def _create(directory: Path, shards: int | None) -> None:
-    """Create the store's directory. Call this in a thread: it runs its own event loop and
-    blocks.
-    """
+    """Create the store's directory. Call this in a thread: it blocks and runs an event loop."""
     settings = {"node": str(NODE), "shards": shards if shards is not None else SHARDS_DEFAULT}
     try:
         node_directory.create(directory, cluster=secrets.token_bytes(16), settings=settings)

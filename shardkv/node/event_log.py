@@ -108,9 +108,7 @@ class EventRecorder:
         self._task: asyncio.Task[None] | None = None
 
     def serve(self) -> None:
-        """Register the RPCs that receive events from the controller's leader and list them for
-        operators.
-        """
+        """Register the RPCs that receive events from the controller and list them."""
 
         async def news(told: RecentEvents) -> Done:
             self._note(told.notices)
@@ -229,8 +227,7 @@ class EventRecorder:
 
 
 def missing_replicas(node: str, host: Host, view: View) -> list[int]:
-    """Return the groups that have a member on `node` according to the directory, but no replica
-    there.
+    """Return the groups whose directory entry lists `node` but that have no replica there.
 
     Either the node has lost its data, or the replica is about to be created, or its removal has not
     reached the controller yet.
@@ -294,9 +291,7 @@ def _event(notice: NodeEvent, number: int) -> Event:
 
 
 def _text(document: Mapping[str, Any]) -> str:
-    """Encode an event as JSON, omitting its list of shards if it would be too long for a
-    message.
-    """
+    """Encode an event as JSON, omitting its list of shards if that makes it too long."""
     text = json.dumps(document, ensure_ascii=False)
     if len(text) <= admin.TEXT_CHARACTERS_MAX:
         return text

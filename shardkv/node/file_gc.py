@@ -46,9 +46,7 @@ PATIENCE_SECONDS: Final = 60.0
 KEPT_SECONDS: Final = 900.0
 """How long the chunks stay available to existing readers without being renewed."""
 SLACK: Final = 1.1
-"""Factor that allows for chunks expiring slightly late, or several seconds late after an
-election.
-"""
+"""Safety factor for chunks that expire late, by several seconds after an election."""
 PAUSE_SECONDS: Final = 0.01
 """Pause after each record. A complete scan has no deadline."""
 SLOW_SEARCH_SECONDS: Final = 0.01
@@ -67,9 +65,7 @@ _GOLDEN: Final = 0x9E3779B97F4A7C15
 
 
 class ScanPosition(NamedTuple):
-    """The start position of a scan. The leaders of nearby terms get positions that are far
-    apart.
-    """
+    """The start position of a scan. Leaders of nearby terms get distant positions."""
 
     shard: ShardId
     key: bytes
@@ -163,8 +159,7 @@ class FileGarbageCollector:
     def _records(
         self, shard: ShardId, after: bytes | None, end: bytes | None
     ) -> Iterator[tuple[bytes, Version, bytes]]:
-        """Yield a shard's records in key order, from after `after` up to `end`, while it is served
-        here.
+        """Yield a served shard's records with keys in `(after, end]`, in key order.
 
         Each batch of records is read from the current state.
         """
@@ -233,9 +228,7 @@ class FileGarbageCollector:
             await clerk.give_life({key: ending.touched}, ENDING_MS)
 
     async def _shorten(self, file: str, numbers: range) -> int:
-        """Set a TTL on the chunks that would otherwise last longer. Return how many no longer
-        exist.
-        """
+        """Set a TTL on the chunks that would last longer, and return how many are gone."""
         clerk, gone, ms = self._clerk(), 0, int(KEPT_SECONDS * 1000)
         for at in range(0, len(numbers), CHUNKS_AT_ONCE):
             keys = [chunk_key(file, number) for number in numbers[at : at + CHUNKS_AT_ONCE]]

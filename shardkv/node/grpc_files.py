@@ -28,8 +28,7 @@ class TypedFiles:
         requests: AsyncIterator[kv.PutFileRequest],
         still: Callable[[], Awaitable[None]],
     ) -> kv.PutFileReply:
-        """Write a file. If the stream ends before its last message, the file does not become
-        visible.
+        """Write a file, which becomes visible only if the stream reaches its last message.
 
         Args:
             still: Raises if the caller has lost the permission to write the file.

@@ -428,9 +428,7 @@ class TypedService:
         return kv.MergeReply(version=version, merged=merged)
 
     def _session(self, request: "_InSession") -> ReadSession | None:
-        """Return the request's read session, or None if it has none. An empty token starts a new
-        one.
-        """
+        """Return the request's read session or None. An empty token starts a new one."""
         if not request.HasField("session"):
             return None
         return self._clerk.session(request.session or None)
@@ -569,9 +567,7 @@ def _check(at: int, said: kv.Check) -> Checked:
 def _once(
     request: kv.PutRequest | kv.AppendRequest | kv.DeleteRequest | kv.BatchRequest,
 ) -> IdempotencyKey | None:
-    """Return the idempotency key for `request_id`. Raise `InvalidArgument` if its length is
-    invalid.
-    """
+    """Return the idempotency key for `request_id`. Raise `InvalidArgument` for a bad length."""
     if not request.HasField("request_id"):
         return None
     name = request.request_id.encode()

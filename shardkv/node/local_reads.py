@@ -64,9 +64,7 @@ class LocalReads:
         self._is_closed = False
 
     def read(self, key: bytes) -> "asyncio.Future[Row | None] | None":
-        """Start a read. If this or its future returns None, the caller must use the ordinary
-        client.
-        """
+        """Start a read. If this or its future returns None, use the ordinary client."""
         view = self._view()
         if view is None or self._is_closed:
             return None

@@ -94,9 +94,7 @@ class ReplicaRemoval:
         return True
 
     async def _is_removed(self, gid: GroupId, replica: Replica) -> bool:
-        """Return whether a replica that failed `_is_well` is confirmed as removed and may be
-        deleted.
-        """
+        """Return whether a replica that failed `_is_well` is confirmed as removed."""
         now = self._loop.time()
         if replica.core.removed:
             return now - self._known_since.setdefault(gid, now) >= REMOVAL_GRACE_SECONDS

@@ -238,8 +238,7 @@ class AuthorizingService:
     async def _chunks(
         self, asker: RestrictedCaller, chunks: Mapping[int, bytes], absent: T, later: T
     ) -> dict[int, T | Denied]:
-        """Authorize chunk reads, and return the results of those that must not proceed, by
-        position.
+        """Authorize chunk reads, and return the results of the rejected ones by position.
 
         Args:
             absent: The result for a chunk that does not exist.
@@ -256,9 +255,7 @@ class AuthorizingService:
     async def _look(
         self, asker: RestrictedCaller, server: GroupServer, commands: Mapping[int, Asked]
     ) -> dict[int, Result]:
-        """Check session and file record ownership. Return the results of rejected commands by
-        position.
-        """
+        """Check session and file record ownership, and return the rejections by position."""
         if server.holds:
             await server.holds.wait([command.shard for command in commands.values()])
         said = {at: _elsewhere(server, command.shard) for at, command in commands.items()}
@@ -281,9 +278,7 @@ class AuthorizingService:
         return {at: result for at, result in said.items() if result is not None}
 
     async def _others(self, method: str, frame: Frame, said: Mapping[int, Result]) -> bytes:
-        """Run the operations that have no result in `said`, and return a reply for the whole
-        frame.
-        """
+        """Run the operations without a result in `said`, and return the whole frame's reply."""
         if not said:
             return await self._service.kv(b"", method, frame)
         places = [at for at in range(len(frame.operations)) if at not in said]
@@ -413,9 +408,7 @@ def _foreign(user: str, command: Asked, owners: Mapping[Session, str | None]) ->
 
 
 def _elsewhere(server: GroupServer, shard: ShardId) -> Result | None:
-    """Return the admission rejection for a shard that is not served here, without an owner
-    lookup.
-    """
+    """Return the rejection for a shard that is not served here, without an owner lookup."""
     machine = server.machine
     if shard >= machine.nshards:
         return Answer(Code.BAD_COMMAND)

@@ -330,9 +330,7 @@ class ChangeFeed:
         )
 
     async def change_of(self, key: bytes, until: float) -> None:
-        """Wait until the key or its shard's owner may have changed, or until the deadline
-        `until`.
-        """
+        """Wait until the key or its shard's owner may have changed, or until time `until`."""
         self._remember()
         await self._wait(_Waiter(self._loop.create_future(), key, True, ()), until)
 
@@ -406,9 +404,7 @@ class ChangeFeed:
     def _rows(
         self, memory: RecentChanges, question: NewsQuestion, begins: dict[ShardId, Index]
     ) -> tuple[Index, tuple[Listed, ...]]:
-        """Return the index up to which the response is complete, and its rows, oldest change
-        first.
-        """
+        """Return the last index that the response covers, and its rows, oldest change first."""
         applied = self.server.replica.applied
         if not begins:
             return applied, ()

@@ -39,9 +39,7 @@ class ChunkOwners:
         self._asking: SingleFlight[bytes, bytes | None] = SingleFlight()
 
     async def of(self, chunks: Iterable[bytes]) -> list[bytes | None]:
-        """Return the key of each chunk's file, `NO_FILE`, or None if the lookup did not
-        complete.
-        """
+        """Return the key of each chunk's file, `NO_FILE`, or None if the lookup failed."""
         records = [record_key_of(chunk) for chunk in chunks]
         names = {record: self._known.get(record) for record in records}
         asked = [record for record in names if not names[record]][:ASKED_MAX]

@@ -71,8 +71,7 @@ class FeatureLevelUpgrader:
         self._follow_if_behind()
 
     async def reach(self, level: int, *, is_known: bool = False) -> str:
-        """Return "" once the group is at `level`, or after `REACH_SECONDS` the reason that it is
-        not.
+        """Return "" once the group is at `level`, or after `REACH_SECONDS` why it is not.
 
         Args:
             is_known: Whether another group is at this level, so that nodes that are down do not
@@ -90,8 +89,7 @@ class FeatureLevelUpgrader:
         return "" if self._machine.level >= level else self._trouble
 
     async def check_new_members(self, nodes: Sequence[str]) -> None:
-        """Check that these nodes may become members. The caller must add them before its next
-        `await`.
+        """Check that these nodes may become members. Add them before the next `await`.
 
         Raises:
             Refused: FAILED_PRECONDITION if a node is too old, ABORTED if its version is unknown.

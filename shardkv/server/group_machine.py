@@ -37,9 +37,7 @@ class GroupStateMachine(ReplicatedStateMachine):
         self._listeners: list[Callable[[], None]] = []
         self._times: list[Callable[[], None]] = []
         self.noted: Callable[[Rows, Index], None] | None = None
-        """Called with each batch's rows and last index while the group is watched
-        (`change_feed.py`).
-        """
+        """Called with each batch's rows and last index while watched (`change_feed.py`)."""
         self.times_ends = False
         """Whether to measure the time spent applying `Expire` commands."""
         self.ending_seconds = 0.0

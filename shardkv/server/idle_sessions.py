@@ -39,8 +39,7 @@ _NOTES: Final = _AGE_ZERO // 2
 
 
 def since(last: int) -> int | None:
-    """Return the shard age in ms that a note's last sequence number encodes, or None for other
-    sessions.
+    """Return the shard age in ms that a last sequence number encodes, or None if not a note.
 
     The age may be negative, because a shard does not age continuously.
     """

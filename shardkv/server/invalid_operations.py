@@ -94,9 +94,7 @@ async def answer_valid_part(
 
 
 def valid_part(method: str, body: bytes) -> ValidPart | None:
-    """Remove a frame's invalid operations. Return None unless it has both valid and invalid
-    ones.
-    """
+    """Remove a frame's invalid operations. Return None if all or none of them are valid."""
     if len(body) > FRAME_BYTES_MAX:
         return None
     at = 4 if method == READ else 2  # The position of the operations among the fields.

@@ -84,9 +84,7 @@ class SteadyClock:
         self._measured = 0.0
 
     def read(self) -> float:
-        """Return the seconds elapsed since creation. Call it every `LOOK_SECONDS`, or it falls
-        behind.
-        """
+        """Return the seconds since creation. Call it every `LOOK_SECONDS`, or it falls behind."""
         now = self._now()
         self._measured += min(max(now - self._seen, 0.0), STEP_SECONDS_MAX)
         self._seen = now
@@ -161,9 +159,7 @@ GRACE_SECONDS: Final = 5.0
 SAY_SECONDS: Final = 60.0
 BIRTH_LOOK_SECONDS: Final = 0.005
 SHARDS_AT_ONCE: Final = 8
-"""Maximum number of shards per expiry entry. With several, one shard's backlog does not delay
-others.
-"""
+"""Maximum shards per expiry entry. Using several keeps one backlog from delaying the others."""
 SHARD_KEYS_MIN: Final = 32
 """Minimum number of keys per shard in an expiry entry.
 
@@ -343,9 +339,7 @@ class KeyExpirer:
         return max(self.time(shard) - 1, 0)
 
     def timed(self, proposal: Proposal) -> Command:
-        """Return the command to log, wrapped in `At` if it sets a TTL. Same precondition as
-        `time`.
-        """
+        """Return the command to log, wrapped in `At` if it sets a TTL. Requires `ready`."""
         command = proposal.command
         if isinstance(command, Finish):
             shards = [command.shard] if self._machine.starts_ttls(command) else []
@@ -359,8 +353,7 @@ class KeyExpirer:
     # TTL queries
 
     async def end_if_due(self, keys: Sequence[tuple[ShardId, bytes]]) -> None:
-        """Expire those of the given keys that are due, so that a TTL query never sees an overdue
-        key.
+        """Expire the given keys if they are due, so that a TTL query never sees an overdue key.
 
         The deletion still goes through the log, so all clients observe the same state.
         """
@@ -377,9 +370,7 @@ class KeyExpirer:
             due = {shard: rest for shard, keys in due.items() if (rest := keys[PROLONG_KEYS_MAX:])}
 
     def left(self, shard: ShardId, key: bytes) -> TtlResult | Answer:
-        """Return a key's remaining TTL from the applied state, or the reason that it cannot be
-        read.
-        """
+        """Return a key's remaining TTL from the applied state, or a rejection."""
         found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
         if isinstance(found, Answer):
             return found

@@ -18,7 +18,7 @@ class LeaderTask:
     replicas at once, and must be safe in that case.
 
     Args:
-        begin: Creates the coroutine. It is called anew for each period of leadership, so the
+        begin: Creates the coroutine. It is called again for each period of leadership, so the
             coroutine's local state does not carry over.
         without_it: The message to log if the task fails.
         ended: Called after the task is canceled, to clear state that must not survive into the next
@@ -51,9 +51,7 @@ class LeaderTask:
             self._ended()
 
     async def close(self) -> None:
-        """Stop the task permanently, even if the replica keeps running and becomes the leader
-        again.
-        """
+        """Stop the task permanently, even if the replica becomes the leader again."""
         self._closed = True
         task = self._task
         self._look()

@@ -112,8 +112,7 @@ class QueueService:
 
 
 def _before(server: GroupServer, shard: ShardId, question: QueueQuestion) -> QueueStatus | bytes:
-    """Return the row key of the key's predecessor in the applied state, or its status if it has
-    none.
+    """Return the row key of the key's predecessor, or the key's status if it has none.
 
     The caller must act on the result within the same event loop iteration.
     """

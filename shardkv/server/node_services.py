@@ -42,9 +42,7 @@ def loop_meter() -> RequestMetrics:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeServices:
-    """The dependencies that a node provides to its groups. The defaults trace and reject
-    nothing.
-    """
+    """The dependencies that a node gives its groups. The defaults trace and reject nothing."""
 
     meter: RequestMetrics = field(default_factory=loop_meter)
     roomy: Callable[[], bool] = always
@@ -52,9 +50,7 @@ class NodeServices:
     give_way: Callable[[], object] | None = None
     """See `ReplicatedStateMachine`."""
     now: Callable[[], float] | None = None
-    """Returns the clock for key expiry in seconds (`key_expiry.py`). If None, the event loop's
-    clock is used.
-    """
+    """Returns the time in seconds for `key_expiry.py`. Defaults to the event loop's clock."""
     wall: Callable[[], int] | None = None
     """Returns the wall clock in milliseconds. Only an embedded store sets this, so that TTLs keep
     running while it is closed (`key_expiry.py`).

@@ -39,15 +39,11 @@ class ReadService:
         transport.serve(LIST, self.list_)
 
     async def view(self, _: bytes) -> bytes:
-        """Return the latest configuration known here as a routing hint, without quorum
-        confirmation.
-        """
+        """Return the latest local configuration as a routing hint, unconfirmed by a quorum."""
         return encode_last(self._view())
 
     async def page(self, body: bytes) -> bytes:
-        """Return a configuration from the history if this node has it, without quorum
-        confirmation.
-        """
+        """Return a configuration from the local history, unconfirmed by a quorum."""
         try:
             number = decode_page_request(body)
         except BadFrame as error:

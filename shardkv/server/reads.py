@@ -66,17 +66,14 @@ class ReplicaReads:
 
     @property
     def age_ms(self) -> int:
-        """An upper bound on the staleness of the applied state, rounded up so that 0 means
-        current.
-        """
+        """An upper bound on the applied state's staleness, rounded up so that 0 means current."""
         age = self._server.replica.age
         return min(ceil(age * 1000), UNKNOWN_AGE_MS) if isfinite(age) else UNKNOWN_AGE_MS
 
     async def confirm(
         self, stale: bool, age_ms_max: int, marks: Sequence[tuple[ShardId, Mark]]
     ) -> Refusal | None:
-        """Wait until this replica may serve a read. Return a rejection if it may not, otherwise
-        None.
+        """Wait until this replica may serve a read and return None, or return a rejection.
 
         A result of None is valid only until the caller's next `await`.
         """
@@ -259,9 +256,7 @@ class SmallestKeys:
         return bool(self._rows[at]) or not self._ended[at]
 
     def take(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]:
-        """Return the smallest rows that fit the limits, and at least one if any exists. Call only
-        once.
-        """
+        """Return the smallest rows that fit, and at least one if any exists. Call only once."""
         taken: list[Listed] = []
         room, heads_, all_rows = bytes_max, self._heads, self._rows
         while heads_ and len(taken) < rows_max:

@@ -93,16 +93,12 @@ class LeaderExpiryState:
         self._seen: _Seen = {}
         self._seen_at = 0.0  # start time of the last scan
         self._told: dict[ShardId, float] = {}
-        """The loop time up to which each shard's age is recorded, for shards with records or
-        notes.
-        """
+        """The loop time up to which each shard's age is recorded, if it has records or notes."""
         self._notes: dict[tuple[ShardId, int], frozenset[SessionPosition]] = {}
         """For each note, the session positions that were still current at the last scan."""
 
     async def look(self) -> None:
-        """Propose the expiry of idle sessions, and advance shard ages to expire idempotency
-        records.
-        """
+        """Expire idle sessions, and advance shard ages so that idempotency records expire."""
         before, self._seen, self._seen_at = self._seen, {}, self._loop.time()
         commands: list[Command] = []
         for number in range(self._server.machine.nshards):
@@ -189,8 +185,7 @@ class LeaderExpiryState:
         await self._propose(commands)
 
     async def _write_notes(self) -> None:
-        """Write notes for sessions that were idle since the previous scan and are not in a note
-        yet.
+        """Write notes for the sessions idle since the previous scan that have no note yet.
 
         At most `NOTES_AT_ONCE` notes are written, starting with the sessions that have been idle
         longest.
@@ -262,9 +257,7 @@ def idle_sessions(
     before: _Seen,
     seen: _Seen,
 ) -> list[tuple[SessionId, int]]:
-    """Return the sessions that have reached the idle timeout, and record all positions in
-    `seen`.
-    """
+    """Return the sessions that reached the idle timeout, and record all positions in `seen`."""
     full = len(used) > SESSIONS_MAX * 3 // 4
     patience = SESSION_IDLE_SECONDS_WHEN_FULL if full else SESSION_IDLE_SECONDS
     idle: list[tuple[SessionId, int]] = []

@@ -64,9 +64,7 @@ class SessionOwners:
         transport.serve(OWNER, self._tell)
 
     async def of(self, session: Session) -> str | None:
-        """Return a session's owner, "" if it has none or does not exist, or None if the lookup
-        failed.
-        """
+        """Return a session's owner, "" if it has none or does not exist, or None on failure."""
         owner = self.known.get(session) or await self._asking.call(
             session, partial(self._find, session)
         )
@@ -99,9 +97,7 @@ class SessionOwners:
         return None
 
     async def _elsewhere(self, session: Session) -> str | None:
-        """Query the members of the shard's current and previous groups, and return the first
-        definite result.
-        """
+        """Query the shard's current and previous groups, and return the first definite result."""
         view, (shard, _) = self._view(), session
         if view is None:
             return None

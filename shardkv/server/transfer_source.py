@@ -87,9 +87,7 @@ class TransferProgress:
         return self._in_vain_ever >= ROUNDS_IN_VAIN_MAX
 
     def pay(self, size: int, restarts: int, now: float) -> float:
-        """Charge a write of `size` bytes to the rate limit and return its delay, at most
-        `HOLD_SECONDS`.
-        """
+        """Charge `size` bytes to the rate limit, and return the delay, at most `HOLD_SECONDS`."""
         level = self.level + restarts
         if not level:
             return 0.0
@@ -126,9 +124,7 @@ class TransferSource:
         self._loop = asyncio.get_running_loop()
 
     async def pull(self, request: PullRequest) -> PullReply:
-        """Return the next chunk of a transfer from the applied state, or the reason that there is
-        none.
-        """
+        """Return the next chunk of a transfer from the applied state, or a rejection."""
         machine = self.machine
         if request.shard >= machine.nshards:
             return PullReply(code=Code.BAD_COMMAND)
@@ -185,9 +181,7 @@ class TransferSource:
         return pace
 
     async def slow_down(self, writes: Iterable[tuple[ShardId, int]]) -> None:
-        """Delay writes to shards whose transfers are not catching up. See `delay` for the
-        argument.
-        """
+        """Delay writes to shards whose transfers are not catching up; see `delay`."""
         delay = self.delay(writes)
         if delay:
             self.slowed += 1

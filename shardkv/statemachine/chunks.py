@@ -52,9 +52,7 @@ class Source(NamedTuple):
 
 
 def pull(rows: Reader, source: Source, cursor: bytes, bytes_max: int) -> Pulled:
-    """Return the chunk that starts at `cursor`: about `bytes_max` bytes, and at least one row if
-    any remains.
-    """
+    """Return about `bytes_max` bytes from `cursor` on, and at least one row if any remains."""
     counter = counter_at(cursor)
     total = source.changes.count
     end = total if source.frozen else None
@@ -93,8 +91,7 @@ def _rows(
 def _changed_rows(
     rows: Reader, source: Source, counter: int, bytes_left: int
 ) -> tuple[dict[bytes, bytes | None], int]:
-    """Read the rows named by the change rows from `counter` on, skipping duplicates and superseded
-    changes.
+    """Read the rows changed from `counter` on, skipping duplicate and superseded changes.
 
     Returns:
         The rows (None for a deleted one), and the counter at which the next chunk starts.

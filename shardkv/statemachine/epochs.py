@@ -46,7 +46,5 @@ def renewed_copy(config: ConfigNumber, index: Index) -> CopyId:
 
 
 def is_renewed(copy_id: CopyId) -> bool:
-    """Return whether a transfer was restarted after a recovery. All other copy IDs are log
-    indexes.
-    """
+    """Return whether a copy ID was issued by `renewed_copy`. All others are log indexes."""
     return copy_id >= SPAN

@@ -42,9 +42,7 @@ PASS_SECONDS: Final = 50.0
 Time that has accumulated since the last proposal is lost when the leader changes.
 """
 KEEP_MS: Final = 24 * 3600 * 1000 + PASS_MS_MAX
-"""Retention of a record: 24 hours plus one `PassTime`, because a record may be written just before
-one.
-"""
+"""Retention: 24 hours plus one `PassTime`, since a record may be written just before one."""
 NAMES_MAX: Final = 100_000
 """Maximum number of idempotency keys per shard, about 12 MB if each is for a single write.
 

@@ -34,9 +34,7 @@ from shardkv.statemachine.rows import RowDamaged
 
 BUCKETS: Final = 1024
 BUCKET_TOMBSTONES: Final = 8
-"""With `BUCKETS`, this limits the table to about 270 KiB per shard. Both values are part of the
-storage format.
-"""
+"""With `BUCKETS`, limits the table to about 270 KiB per shard. Both are part of the format."""
 
 _FORMAT: Final = 1
 _HASH_BYTES: Final = 8
@@ -85,9 +83,7 @@ class KeyHistory:
         rows.put(self._prefix + b"g", bytes([_FORMAT]) + b"".join(fields))
 
     def sign(self, rows: Rows, key: bytes, version: int, stamp: Stamp) -> None:
-        """Record the writer of this version of a key, if the key is tracked and the writer is
-        known.
-        """
+        """Record the writer of this version, if the key is tracked and the writer is known."""
         if stamp.writer and self.tracks(key):
             row = _WRITER.pack(_FORMAT, version, stamp.writer, stamp.counter)
             rows.put(self._prefix + b"w" + key, row)

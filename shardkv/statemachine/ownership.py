@@ -135,8 +135,7 @@ class OwnedShards:
         return self._uuid
 
     def be(self, uuid: GroupUuid) -> None:
-        """Set the group's UUID. The group admits clients only while its configuration names that
-        UUID.
+        """Set the group's UUID. Clients are admitted only while the configuration names it.
 
         A group that was recovered under a new UUID (`shardctrler.commands.Recover`) may have lost
         its latest migrations. It resumes serving only when it reaches the configuration that names
@@ -152,9 +151,7 @@ class OwnedShards:
     def _clear(self) -> None:
         self.config: ShardConfig | None = None
         self.level = LEVEL_MIN
-        """The feature level: the newest command format that the group accepts. It never
-        decreases.
-        """
+        """The feature level: the newest command format accepted. It never decreases."""
         self.is_named = True  # whether the configuration names this group's UUID
         self._shards = [self._shard(ShardId(s), ABSENT_RECORD) for s in range(self.nshards)]
         self._unsettled: dict[ShardId, None] = {}
@@ -195,9 +192,7 @@ class OwnedShards:
 
     @property
     def facts(self) -> OwnershipStatus:
-        """A snapshot of the cached ownership state. Takes time proportional to the number of
-        shards.
-        """
+        """A snapshot of the cached ownership state, built in O(nshards) time."""
         return OwnershipStatus(self.gid, self.config, tuple(shard.record for shard in self._shards))
 
     @property
@@ -224,8 +219,7 @@ class OwnedShards:
         return None if held.serves and self.is_named else self._elsewhere(held)
 
     def pointing(self, answer: Answer, shard: ShardId) -> Answer:
-        """Add a redirect hint to a `WRONG_GROUP` result: the shard's last owner in this group's
-        configuration.
+        """Add the shard's last known owner to a `WRONG_GROUP` result as a redirect hint.
 
         If that configuration is outdated, the hinted group either still has the shard or redirects
         the client to the next owner.
@@ -247,8 +241,7 @@ class OwnedShards:
         return self._shards[shard].record
 
     def epoch(self, shard: ShardId) -> int:
-        """Return the shard's epoch, which causal tokens use to distinguish the logs that have held
-        the shard.
+        """Return the epoch by which causal tokens distinguish the logs that held the shard.
 
         See `shardkv/protocol/causal_tokens.py`.
         """
@@ -308,8 +301,7 @@ class OwnedShards:
         return DONE
 
     def _raise(self, command: Raise, rows: Rows) -> Answer:
-        """Raise the feature level, so that the group accepts commands of that format from this
-        entry on.
+        """Raise the feature level, so that the group accepts a newer command format.
 
         The leader proposes this once every node has reported support for the format. The level is
         stored in the configuration row, so the command has no effect before the first
@@ -378,9 +370,7 @@ class OwnedShards:
         return DONE
 
     def _is_renamed_by(self, config: ShardConfig) -> bool:
-        """Return whether `config` gives this group a different UUID than the current
-        configuration.
-        """
+        """Return whether `config` changes this group's UUID."""
         before = None if self.config is None else self.config.groups.get(self.gid)
         after = config.groups.get(self.gid)
         return before is not None and after is not None and before.uuid != after.uuid
@@ -395,8 +385,7 @@ class OwnedShards:
                 self._go_beyond(held, number, rows)
 
     def _go_beyond(self, held: HeldShard, number: ConfigNumber, rows: Rows) -> None:
-        """Advance a surviving shard past every session ID and version that a lost entry may have
-        issued.
+        """Advance a shard past every session ID and version that lost entries may have issued.
 
         `number` is the configuration that records the loss.
         """
@@ -418,8 +407,7 @@ class OwnedShards:
         self._mirror(held, rows)
 
     def _fits(self, config: ShardConfig) -> bool:
-        """Return whether `config.previous` names this group for exactly the shards that it holds
-        (S2).
+        """Return whether `config.previous` names this group for exactly its own shards (S2).
 
         The controller guarantees this. Applying a configuration from a different history could
         create an empty shard alongside the one that holds the data, so such a configuration is
@@ -434,8 +422,7 @@ class OwnedShards:
     # Migration steps
 
     def pull(self, rows: Reader, request: PullRequest) -> chunks.Pulled | Answer:
-        """Return the next chunk of an outgoing shard, or the reason that there is none (see
-        `_leaving`).
+        """Return the next chunk of an outgoing shard, or a rejection from `_leaving`.
 
         Any replica may respond from its applied state, regardless of what its own group is waiting
         for (L12).
@@ -448,9 +435,7 @@ class OwnedShards:
         return chunks.pull(rows, source, cursor, min(request.bytes_max, CHUNK_BYTES_MAX))
 
     def changes_left(self, rows: Reader, request: PullRequest) -> int | Answer:
-        """Return how many change rows would remain after `pull`. The cursor must be among the
-        change rows.
-        """
+        """Return how many change rows would remain after `pull` with a change row cursor."""
         source, counter = self._leaving(request), counter_at(request.cursor)
         if isinstance(source, Answer):
             return source
@@ -626,9 +611,7 @@ class OwnedShards:
         self._dead = {prefix: prefix for prefix in find_dead(rows, dict.fromkeys(alive))}
 
     def _mirror(self, held: HeldShard, rows: Reader) -> None:
-        """Update the state derived from a shard's record and check its invariants. Also runs after
-        a reload.
-        """
+        """Update and check the state derived from a shard's record, also after a reload."""
         if held.refresh(rows, self.number) and held.lifetimes.is_timed:
             self.came[held.id] = None
         if held.record.phase in SETTLED:
@@ -649,8 +632,7 @@ class OwnedShards:
     # Garbage collection
 
     def garbage(self, rows: Reader, rows_max: int) -> list[Write]:
-        """Return deletes for up to `rows_max` rows or 4 MiB of unreferenced shard copies, or [] if
-        none remain.
+        """Return deletes for up to `rows_max` rows or 4 MiB of garbage, or [] if none remains.
 
         Each replica collects garbage independently of the log. This is safe because no command
         reads these rows and their generation is never reused. The caller must write the deletes

@@ -98,9 +98,7 @@ def advance(phase: Phase, event: Event) -> Phase:
 
 
 def diagram() -> str:
-    """Render the table as a Mermaid state diagram for the docs, omitting phases that it does not
-    use.
-    """
+    """Render the table as a Mermaid state diagram for the docs, omitting unused phases."""
     lines = ["stateDiagram-v2", f"    [*] --> {Phase.ABSENT.name}"]
     lines += [
         f"    {before.name} --> {after.name}: {event.value}"

@@ -128,9 +128,7 @@ ABSENT_RECORD: Final = ShardRecord()
 
 
 def owner_key(prefix: bytes, session: int) -> bytes:
-    """Return the key of the row that records a session's owner in the shard copy with this
-    prefix.
-    """
+    """Return the key of a session's owner row in the shard copy with this prefix."""
     return prefix + b"u" + COUNTER.pack(session)
 
 
@@ -199,9 +197,7 @@ def change_counter(key: bytes) -> int:
 
 
 def copy_of(key: bytes) -> tuple[ShardId, Generation]:
-    """Return the shard and generation of a key in `COPIES`, or the shard and copy ID of one in
-    `CHANGES`.
-    """
+    """Return the shard and the generation (`COPIES`) or copy ID (`CHANGES`) of a key."""
     if len(key) < _PREFIX.size:
         raise RowDamaged(key, b"")
     _, shard, generation = _PREFIX.unpack_from(key)
@@ -214,9 +210,7 @@ def end_of_copy(prefix: bytes) -> bytes:
 
 
 def after_prefix(prefix: bytes) -> bytes:
-    """Return the smallest key above all keys with `prefix`, which must contain a byte below
-    0xff.
-    """
+    """Return the smallest key above all keys with `prefix`, which must not be all 0xff."""
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes([kept[-1] + 1])
 

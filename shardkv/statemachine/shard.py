@@ -135,8 +135,7 @@ class HeldShard:
         return (0, 0, 0) if row is None else decode_versions(self.versions_key, row)
 
     def check(self, rows: Reader) -> None:
-        """Check that the row of the highest versions was not lost, which would restart versions at
-        1.
+        """Check for a lost row of the highest versions, which would restart versions at 1.
 
         Raises:
             RowDamaged: The shard has keys but no such row.

@@ -162,8 +162,7 @@ class StoreMachine(OwnedShards):
     # Reads. The caller must ensure that the applied state is recent enough.
 
     def get(self, rows: Reader, shard: ShardId, key: bytes) -> Row | Answer:
-        """Return the key's value and version, `ABSENT`, or the reason that this group cannot
-        respond.
+        """Return the key's value and version, `ABSENT`, or a rejection.
 
         Ownership is checked at the moment the row is read. A read that was admitted before the
         freeze and runs after it must not see state that the new owner may have overwritten (S1).
@@ -210,8 +209,7 @@ class StoreMachine(OwnedShards):
     def spans(
         self, shards: Sequence[ShardId], afters: Sequence[bytes | None], prefix: bytes
     ) -> list[Range | Answer]:
-        """Return the row range of each shard's keys that start with `prefix` and follow its entry
-        in `afters`.
+        """Return each shard's row range for the keys with `prefix` that follow `afters`.
 
         A shard that is not served yields a rejection instead. The caller must read the ranges
         before its next `await`, for the reason given in `get`. The client's key starts at offset
@@ -498,9 +496,7 @@ class StoreMachine(OwnedShards):
         return answer
 
     def _expire_sessions(self, held: HeldShard, command: ExpireSessions, rows: Rows) -> Answer:
-        """Delete idle sessions, unless the shard is frozen and its sessions must not change
-        (S4).
-        """
+        """Delete idle sessions, unless the shard is frozen and must not change (S4)."""
         if not held.serves:
             return self._elsewhere(held)
         rows = self._noting(held, rows)
@@ -623,8 +619,7 @@ class StoreMachine(OwnedShards):
         rows: Rows,
         do: Callable[[], Answer],
     ) -> Answer:
-        """Call `do` unless a result is already recorded under the idempotency key
-        (`idempotency.py`).
+        """Call `do` unless the idempotency key already has a result (`idempotency.py`).
 
         Args:
             digest: The digest that identifies the request.
@@ -697,9 +692,7 @@ class StoreMachine(OwnedShards):
                     yield held.id, id_, home_floor
 
     def outcomes(self) -> Iterator[tuple[TransactionId, tuple[ShardId, ...]]]:
-        """Yield the commit records in the served shards, each with the participants that may be
-        unfinished.
-        """
+        """Yield the served shards' commit records, each with its participant shards."""
         for held in self._shards:
             if held.unfinished.outcomes and held.serves:
                 yield from held.unfinished.outcomes.items()
@@ -729,9 +722,7 @@ class StoreMachine(OwnedShards):
         return bool(command.others) or not self._excludes(command.parts)
 
     def is_fresh(self, rows: Reader, command: Mutation | Batch | Commit) -> bool:
-        """Return whether a command is new to its session. A retry must get its result through the
-        log.
-        """
+        """Return whether a command is new. A retry must get its result through the log."""
         sessions = self._shards[command.shard].sessions
         digest = command.digest
         verdict = sessions.check(rows, command.session, command.seq, command.floor, digest)
@@ -765,9 +756,7 @@ class StoreMachine(OwnedShards):
     # Two-phase commit: the home shard (coordinator)
 
     def _commit(self, home: HeldShard, command: Commit, rows: Rows) -> Answer:
-        """Apply a transaction atomically and at most once, and record the decision for its
-        participants.
-        """
+        """Apply a transaction atomically and at most once, and record the decision."""
         if self.level < two_phase_codec.FORMAT and self.level < commit_format(command):
             return Answer(Code.TOO_EARLY, (self.level,))
         if not home.serves:
@@ -821,9 +810,7 @@ class StoreMachine(OwnedShards):
         )
 
     def _transact(self, parts: tuple[Part, ...], rows: Rows) -> Answer:
-        """Evaluate all checks and then apply all writes, or reject permanently without side
-        effects.
-        """
+        """Evaluate all checks and apply all writes, or reject permanently without side effects."""
         before = 0
         for shard, checks, _ in parts:
             if checks:
@@ -862,8 +849,7 @@ class StoreMachine(OwnedShards):
         return Answer(Code.OK, tuple(facts))
 
     def _are_mere_puts(self, parts: tuple[Part, ...]) -> bool:
-        """Return whether all writes are unconditional puts to shards that are not being
-        transferred.
+        """Return whether all writes are unconditional puts and no shard is being transferred.
 
         During a transfer, the overlay ensures that each row is tracked once per transaction,
         however often the transaction writes it.
@@ -939,9 +925,7 @@ class StoreMachine(OwnedShards):
         return answer
 
     def _keep(self, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
-        """Validate and store a prepared part. The result has the same facts as that of a
-        `Commit`.
-        """
+        """Validate and store a prepared part. The result's facts are as for a `Commit`."""
         unfinished, writes = held.unfinished, command.writes
         if (
             command.id in unfinished.parts

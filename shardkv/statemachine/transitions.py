@@ -39,8 +39,7 @@ def assign(
     number: ConfigNumber,
     index: Index,
 ) -> ShardRecord:
-    """Return a shard's record in group `gid` after the entry at `index` applies configuration
-    `number`.
+    """Return a shard's record in group `gid` after configuration `number` at log `index`.
 
     The shard must be ABSENT, SERVING or PARKED. This takes O(1) time regardless of the shard's
     size.
@@ -155,8 +154,7 @@ def restart(record: ShardRecord, step: Restart, index: Index) -> Outcome:
 
 
 def renew(record: ShardRecord, step: Renew, index: Index) -> Outcome:
-    """Return the record of a migrating shard in a recovered group, which may have lost migration
-    steps.
+    """Return a migrating shard's record after a recovery that may have lost migration steps.
 
     The group admits no clients until it reaches configuration `step.named`
     (`OwnedShards.is_named`).

@@ -129,9 +129,7 @@ class TtlTable:
         self._find_first(rows)
 
     def say(self, rows: Rows, time: int, wall: int = 0) -> None:
-        """Advance the shard's clock to the time proposed by the leader. The clock never goes
-        back.
-        """
+        """Advance the shard's clock to the leader's proposed time. It never goes back."""
         if time > self.time or not self.is_timed:
             self.is_timed, self.time, self.wall = True, max(time, self.time), wall
             rows.put(self._prefix + CLOCK, _CLOCK_ROW.pack(_FORMAT, self.time, wall))

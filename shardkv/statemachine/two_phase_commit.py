@@ -180,9 +180,7 @@ class TransactionTable:
         return key in self.written or key in self._checked
 
     def excludes(self, checks: Iterable[Check], writes: Iterable[BatchWrite | Addition]) -> bool:
-        """Return whether another transaction's checks or writes conflict with the locks held
-        here.
-        """
+        """Return whether a transaction's checks or writes conflict with the locks held here."""
         if not self.parts:
             return False
         written, checked = self.written, self._checked
@@ -218,9 +216,7 @@ class TransactionTable:
         self._lock(part)
 
     def take(self, rows: Rows, id_: TransactionId) -> PreparedPart | None:
-        """Remove and return a transaction's part and unlock its keys. Return None if there is
-        none.
-        """
+        """Remove a transaction's part, unlock its keys and return it, or None if it is absent."""
         if id_ not in self.parts:
             return None
         key = self._prefix + _PARTS + _SLOT.pack(self._part_slots.free(id_))
@@ -283,9 +279,7 @@ class _Slots:
 
 
 def _is_small(part: PreparedPart) -> bool:
-    """Return whether a part is small enough to cache, given that a shard holds up to
-    `PARTS_MAX`.
-    """
+    """Return whether a part is small enough to cache. A shard holds up to `PARTS_MAX`."""
     if len(part.checked) + len(part.writes) > CACHED_KEYS_MAX:
         return False
     left = CACHED_BYTES_MAX

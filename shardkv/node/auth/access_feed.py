@@ -106,9 +106,7 @@ class AccessFeed:
         return self._access or NO_ACCESS
 
     def is_signed(self) -> None:
-        """Handle a directory that is marked as having users. A missing table then counts as
-        lost.
-        """
+        """Treat a missing table as lost, because the directory is marked as having users."""
         if self._access is not None and not self._access.version:
             log.error(
                 "the file %s is missing; rejecting clients until the user table is received "

@@ -23,9 +23,7 @@ from shardkv.util.text import one_line
 
 FOLD_SECONDS: Final = 60.0
 KINDS_MAX: Final = 1024
-"""Maximum number of distinct events aggregated separately. Others are grouped by type and
-endpoint.
-"""
+"""Maximum number of events aggregated separately. Others are grouped by type and endpoint."""
 TEXT_CHARACTERS_MAX: Final = 2048
 OK: Final = "ok"
 MANY: Final = "*"
@@ -128,9 +126,7 @@ class AuditLog:
 def format_audit_line(
     time: str, event: str, deed: AuditEvent | None, outcome: str, count: int
 ) -> bytes:
-    """Format a line of the log. It is plain ASCII with escapes, so no field can forge another
-    line.
-    """
+    """Format a log line as escaped ASCII, so that no field can forge another line."""
     facts = {**(deed._asdict() if deed is not None else {}), "outcome": outcome}
     texts = {name: one_line(text, TEXT_CHARACTERS_MAX) for name, text in facts.items()}
     return json.dumps({"time": time, "event": event, **texts, "count": count}).encode() + b"\n"

@@ -35,9 +35,7 @@ _FIELDS_LEFT_OUT: Final = ("boot", "uuid")
 
 
 class AuditedCalls:
-    """A `labrpc.grpc.authorization.Authorizer` that delegates to `callers` and audits the
-    results.
-    """
+    """A `labrpc.grpc.authorization.Authorizer` that audits the decisions of `callers`."""
 
     def __init__(self, callers: RpcAuthorizer, keeper: Authenticator, door: Door) -> None:
         self._callers, self._keeper, self._door = callers, keeper, door
@@ -139,9 +137,7 @@ class _AuditedPeer:
 
 
 def _outcome(answer: bytes) -> str | None:
-    """Return the outcome of a controller command, or None if it did not run and will be retried
-    elsewhere.
-    """
+    """Return a controller command's outcome, or None if it must be retried on another node."""
     reply = ctrl.decode_reply(answer)
     if reply.status is ctrl.Status.OK:
         return str(error_of(commands.decode_answer(reply.payload)) or OK)

@@ -64,17 +64,13 @@ class Authenticator:
         self._founding = founding
         self._is_due = False  # the bootstrap just ended, and the table is being fetched
         self.audit = AuditLog()
-        """Receives the endpoints' audit events. Until the node sets its own, rejections are only
-        counted.
-        """
+        """The audit log. Until the node sets its own, rejections are only counted."""
         self.nameless = AnonymousCallers()
         self._listeners: dict[object, Callable[[], None]] = {}
 
     @property
     def users(self) -> UserIndex:
-        """The user table. Raises `Unavailable` until it is known; only nodes are admitted until
-        then.
-        """
+        """The user table. Raises `Unavailable` until it is known, which rejects all clients."""
         if self.current is None:
             raise Unavailable("this node has not received the user table from the controller yet")
         return self.current
@@ -98,9 +94,7 @@ class Authenticator:
         return not self.is_bootstrapping and (self.current is None or self.current.version > 0)
 
     def known_name(self, name: str) -> str:
-        """Return `name` if such a user exists, otherwise "": an unknown name may be a mistyped
-        secret.
-        """
+        """Return `name` if such a user exists, else "". An unknown name may be a secret."""
         return name if self.current is not None and self.current.called(name) else ""
 
     def end_bootstrap(self) -> None:

@@ -169,9 +169,7 @@ class AuthorizedClerk:
         return AuthorizedFiles(self, self.clerk.files)
 
     def session(self, token: str | None = None) -> ReadSession:
-        """Return a read session. Its token reveals versions but no keys, so it needs no
-        permission.
-        """
+        """Return a read session. Its token reveals no keys, so it needs no permission."""
         return self.clerk.session(token)
 
     def _authorize_all(self, need: RequiredPermission, keys: Iterable[bytes | str]) -> None:

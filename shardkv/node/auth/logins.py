@@ -100,9 +100,7 @@ class CredentialVerifier:
         raise NotLoggedIn
 
     async def token(self, text: str) -> User:
-        """Return the user that a token belongs to. Raise `WrongLogin` or `Unavailable` on
-        failure.
-        """
+        """Return the user that a token belongs to, or raise `WrongLogin` or `Unavailable`."""
         credential = tokens.read_token(text)
         if credential is None:
             raise WrongLogin

@@ -62,9 +62,7 @@ class NodeTls:
         self.peers = Tls(watched.current, True, self._admits, *common)
 
     def _judge(self) -> None:
-        """Validate the current certificates as a peer would, and log what would make it reject
-        them.
-        """
+        """Validate the current certificates as a peer would, and log any problems."""
         used = self._judged
         self._not_after = tls_contexts.not_after(used)
         flaws = []
@@ -100,9 +98,7 @@ class NodeTls:
         return self._not_after
 
     def warnings(self, now: float) -> tuple[str, ...]:
-        """Return the certificate warnings for health reports. `now` is in seconds since the
-        epoch.
-        """
+        """Return the warnings for health reports. `now` is in seconds since the epoch."""
         self._look()
         found = list(self._flaws)
         left = self._not_after - now

@@ -19,9 +19,7 @@ from shardkv.node.auth.authenticator import Authenticator
 
 USERS_SINCE: Final = 2
 OLDER_CLIENTS: Final = frozenset(("clerk", "backup", "ctl", "lock", "recover", "status", "top"))
-"""The sender names of clients and commands up to 0.2.0, except `init` and `up`, which create
-nodes.
-"""
+"""Sender names of clients and commands up to 0.2.0, except `init` and `up`, which create nodes."""
 
 
 class OldNodeFilter:

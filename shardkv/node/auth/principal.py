@@ -52,9 +52,7 @@ class Principal:
         revoked.
         """
         self.user = NOBODY
-        """The authenticated user. For a call that needs no authentication, it is the anonymous
-        user.
-        """
+        """The authenticated user, or the anonymous user if the call needs no authentication."""
 
     @property
     def users(self) -> UserIndex | None:
@@ -159,9 +157,7 @@ class Principal:
             self.audit.refused(self.deed, error)
 
     def store(self, clerk: Clerk) -> Store:
-        """Return the client for this request. Only an operator gets the node's unrestricted
-        clerk.
-        """
+        """Return the client for this request. Only an operator gets the unrestricted clerk."""
         if self._clerk is None:
             is_free = self.user.operates and not self.lasts
             self._clerk = clerk if is_free else AuthorizedClerk(clerk, self.user.reach)
