@@ -199,7 +199,7 @@ def test_without_any_promise_a_node_refuses(
     damage(copy / "promise-a", kind)
     damage(copy / "promise-b", kind)
     said = refusal(warm, copy)
-    assert "promise-a" in said and "promise-b" in said and "give the cluster a new node" in said
+    assert "promise-a" in said and "promise-b" in said and "add a new node to the cluster" in said
 
 
 def test_settings_that_are_damaged_are_named(cluster: Cluster, warm: Warm, tmp_path: Path) -> None:
@@ -368,7 +368,7 @@ def test_a_directory_without_a_node_is_refused_and_nothing_is_created(
     for directory in (tmp_path / "absent", tmp_path):
         ended = warm.run("node", "--data", str(directory))
         assert ended.status == 4 and ended.err.count("\n") == 1, ended
-        assert "not initialised" in ended.err and "shardkv init" in ended.err
+        assert "not initialized" in ended.err and "shardkv init" in ended.err
     assert list(tmp_path.iterdir()) == []
 
 

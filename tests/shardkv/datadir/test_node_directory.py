@@ -51,11 +51,11 @@ def test_what_was_made_opens_and_says_whose_it_is(made: Path) -> None:
 
 
 def test_it_is_never_made_over_something(made: Path, tmp_path: Path) -> None:
-    with pytest.raises(DataUnusable, match="a node is there already"):
+    with pytest.raises(DataUnusable, match="already contains a node"):
         node_directory.create(made, cluster=CLUSTER, settings={"node": "n1"})
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "letter").touch()
-    with pytest.raises(DataUnusable, match="not empty, and no node"):
+    with pytest.raises(DataUnusable, match="not empty and does not contain a node"):
         node_directory.create(tmp_path / "full", cluster=CLUSTER, settings={"node": "n1"})
 
 
@@ -101,7 +101,7 @@ def test_who_may_not_make_anything_beside_it_is_told_in_the_end(
     monkeypatch.setattr(node_directory, "MAKING_SECONDS_MAX", 0.05)
     with (
         node_directory._one_at_a_time(tmp_path),
-        pytest.raises(DataInUse, match="locked it to make something"),
+        pytest.raises(DataInUse, match="another process that is creating a node"),
     ):
         node_directory.create(tmp_path / "n1", cluster=bytes(16), settings={"node": "n1"})
 
@@ -110,7 +110,7 @@ def test_who_may_not_make_anything_beside_it_is_told_in_the_end(
 
 def test_a_node_never_makes_a_directory(tmp_path: Path) -> None:
     for directory in (tmp_path / "absent", tmp_path):
-        with pytest.raises(DataUnusable, match="not initialised; run `shardkv init"):
+        with pytest.raises(DataUnusable, match="not initialized; run `shardkv init"):
             run(directory, flags={})
     assert list(tmp_path.iterdir()) == []
 
@@ -118,7 +118,7 @@ def test_a_node_never_makes_a_directory(tmp_path: Path) -> None:
 def test_a_node_on_the_directory_of_a_cluster_is_told_so(tmp_path: Path) -> None:
     """It was told to be made, in the place where a whole cluster is."""
     (tmp_path / "cluster.yaml").touch()
-    with pytest.raises(DataUnusable, match="holds a whole cluster, which `shardkv up --data"):
+    with pytest.raises(DataUnusable, match="contains a whole cluster, .* `shardkv up --data"):
         run(tmp_path, flags={})
 
 
@@ -128,7 +128,7 @@ def test_a_node_that_lost_a_database_is_not_told_to_be_made_first(
 ) -> None:
     shutil.rmtree(made / database)
 
-    with pytest.raises(DataUnusable, match=f"{database}: gone, .* a new ID"):
+    with pytest.raises(DataUnusable, match=f"{database}: missing .* a new ID"):
         asyncio.run(node_directory.open_databases(made, node_directory.identity(made)))
 
 
@@ -137,7 +137,7 @@ def test_another_number_of_shards_than_the_cluster_s_is_refused(
 ) -> None:
     """The node would apply the same log to other shards, and answer for rows that it has not."""
     monkeypatch.setenv("SHARDKV_SHARDS", "16")
-    with pytest.raises(ConfigError, match=r"shards is 16, and .* was made for a cluster of 8"):
+    with pytest.raises(ConfigError, match=r"shards is set to 16, but .* a cluster with 8 shards"):
         run(made, flags={})
 
     monkeypatch.delenv("SHARDKV_SHARDS")
@@ -151,7 +151,9 @@ def test_another_number_of_shards_than_the_cluster_s_is_refused(
 
 def test_one_process_at_a_time(made: Path) -> None:
     lock = NodeLock(made)
-    with pytest.raises(DataInUse, match=f"in use by process {os.getpid()}: a node runs"):
+    with pytest.raises(
+        DataInUse, match=f"in use by process {os.getpid()}: a node is already running"
+    ):
         run(made, flags={})
     lock.release()
     NodeLock(made).release()
