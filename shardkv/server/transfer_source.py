@@ -55,7 +55,7 @@ class TransferProgress:
     the backlog. That counter is reset at each halving because some rounds of a large transfer are
     slow on any disk.
 
-    `level` is the number of times that the write rate has been halved.
+    `level` counts the throttling steps. Each further step halves the permitted write rate.
     """
 
     def __init__(self) -> None:

@@ -38,6 +38,8 @@ The *copy ID*, under which change rows are stored, is the index of the entry tha
 outgoing transfer, and is unique for the same reason. A recovery allows indexes to be reused, so
 copy IDs issued after one are chosen above all earlier ones (`epochs.py`).
 
+A session's *floor* is the lowest sequence number for which its client still awaits a result.
+
 A *cursor* marks the progress of a transfer and only increases. During the initial scan, it is the
 key of the next row, without the prefix. After that, it is `changes_cursor(counter)`, which
 identifies the next change row and sorts above every row key.

@@ -51,7 +51,7 @@ _ROWS = (
         "W04", "who waits does not hear that a shard left", LEFT,
         Edit(
             "shardkv.server.change_feed",
-            "self._waiting.wake_all()  # some may have to ask elsewhere",
+            "self._waiting.wake_all()  # some watches may need a redirect",
             "pass",
         ),
     ),

@@ -70,14 +70,14 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "P10", "a damaged file of users means that the cluster is open",
-        Edit("shardkv.datadir.access_file", 'is damaged: %s", file, error)\n        return None',
-             'is damaged: %s", file, error)\n        return NO_ACCESS'),
+        Edit("shardkv.datadir.access_file", "return None\n    return access",
+             "return NO_ACCESS\n    return access"),
         "tests/shardkv/node/auth/test_access_feed.py::test_who_has_yet_to_hear_lets_nobody_in",
     ),
     (
         "P11", "an unknown token is refused without asking the controller",
-        Edit("shardkv.node.auth.authenticator", "of it\n            await self._ask()\n",
-            "of it\n"),
+        Edit("shardkv.node.auth.authenticator", "knows it\n            await self._ask()\n",
+            "knows it\n"),
         "tests/shardkv/node/auth/test_access_feed.py::"
         "test_a_user_is_known_before_the_node_has_heard_of_the_change",
     ),

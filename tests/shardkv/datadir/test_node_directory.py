@@ -118,7 +118,7 @@ def test_a_node_never_makes_a_directory(tmp_path: Path) -> None:
 def test_a_node_on_the_directory_of_a_cluster_is_told_so(tmp_path: Path) -> None:
     """It was told to be made, in the place where a whole cluster is."""
     (tmp_path / "cluster.yaml").touch()
-    with pytest.raises(DataUnusable, match="contains a whole cluster, .* `shardkv up --data"):
+    with pytest.raises(DataUnusable, match=r"contains a whole cluster, .* `shardkv up --data"):
         run(tmp_path, flags={})
 
 
