@@ -367,9 +367,9 @@ def _change(kind_and_body: list[Any]) -> Change:
             shard, gid = sequence(body, 2)
             return Move(ShardId(integer(shard, _LOWEST)), _gid(gid))
         case _Kind.UPDATE_MEMBERS:
+            if len(sequence(body)) not in (3, 4):
+                raise BadConfig("a membership update must have 3 or 4 fields")
             gid, version, them, *of = sequence(body)
-            if len(of) > 1:
-                raise BadConfig("too many fields in a membership update")
             return UpdateMembers(
                 _gid(gid), integer(version), members(them), uuid(of[0]) if of else NO_UUID
             )

@@ -114,13 +114,14 @@ class FileHandlers:
         if self._streams >= STREAMS_MAX:
             words = f"the limit of {STREAMS_MAX} concurrent downloads has been reached; retry later"
             raise Problem(429, "overloaded", words, retry_after())
+        self._streams += 1  # Counted before the first await, or concurrent requests would all pass.
         try:
             # Read before sending the headers, so that an early error gets its own status.
             first = await source.read(min(size, PIECE_BYTES))
         except BaseException:
+            self._streams -= 1
             await source.close()
             raise
-        self._streams += 1
         pieces = _pieces(source, first, size)
         return StreamingReply(OCTETS, pieces, self._ended, 200 if part is None else 206, headers)
 

@@ -380,7 +380,16 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
                 "description": "When the event was observed.",
             },
             "kind": {
-                "enum": ["leader", "leaderless", "config", "shard", "node", "members", "replica"]
+                "enum": [
+                    "leader",
+                    "leaderless",
+                    "config",
+                    "shard",
+                    "node",
+                    "members",
+                    "replica",
+                    "disk",
+                ]
             },
             "text": {"type": "string", "description": "Human-readable description."},
         },

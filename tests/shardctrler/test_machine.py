@@ -3,11 +3,12 @@
 from collections import Counter
 from collections.abc import Callable
 
+import msgpack
 import pytest
 
 from raft.errors import StopReplica
 from raft.types import GroupId, Index, NodeId
-from shardctrler.codec import decode_config, decode_view, encode_config, encode_view
+from shardctrler.codec import BadConfig, decode_config, decode_view, encode_config, encode_view
 from shardctrler.commands import (
     Adopt,
     Answer,
@@ -523,3 +524,14 @@ def test_views_are_read_as_they_were_written() -> None:
     assert decode_view(encode_view(view)) == view
     assert decode_config(encode_config(view.config)) == view.config
     assert view.directory != Directory()
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 5])
+def test_a_membership_update_with_a_wrong_number_of_fields_is_invalid(count):
+    change = UpdateMembers(GroupId(1), Index(1), ())
+    command = msgpack.unpackb(encode_command(Request(1, 1, 1, change)))
+    _, _, (_, _, _, encoded_change, _) = command
+    encoded_change[1] = [1] * count
+
+    with pytest.raises(BadConfig, match="3 or 4 fields"):
+        decode_command(msgpack.packb(command))

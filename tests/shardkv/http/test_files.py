@@ -188,3 +188,16 @@ def test_short_files_are_files_too(tmp_path: Path, size: int) -> None:
         assert (found.status, found.body) == (200, DATA[:size])
 
     with_world(tmp_path, story)
+
+
+def test_concurrent_downloads_cannot_exceed_the_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr("shardkv.http.files.STREAMS_MAX", 2)
+
+    async def story(world):
+        assert (await world.http.ask("PUT", "/files/f", DATA)).status == 200
+        replies = await asyncio.gather(*(world.http.get("/files/f") for _ in range(6)))
+
+        assert sorted(reply.status for reply in replies) == [200] * 2 + [429] * 4
+        assert (await world.http.get("/files/f")).body == DATA
+
+    with_world(tmp_path, story)
