@@ -87,7 +87,7 @@ def test_a_client_is_no_node_whatever_it_calls_itself(tmp_path: Path) -> None:
     nodes = known(tmp_path, [("n2", "10.0.0.2:7401")])
 
     assert "unknown node app:" in str(rejection_reason("app", ["app"], nodes))
-    assert "names app, and neither node n2 nor 10.0.0.2" in str(
+    assert "valid for app, but for neither node n2 nor 10.0.0.2" in str(
         rejection_reason("n2", ["app"], nodes)
     )
 
