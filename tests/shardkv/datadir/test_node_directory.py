@@ -145,7 +145,7 @@ def test_another_number_of_shards_than_the_cluster_s_is_refused(
     own.write_text("node: n1\nshards: 64\n")
     with pytest.raises(ConfigError, match="shards is set to 64"):
         run(made, flags={}, file=own)
-    with pytest.raises(ConfigError, match="shards is 4"):
+    with pytest.raises(ConfigError, match="shards is set to 4"):
         run(made, flags={"shards": "4"})
 
 
