@@ -1,4 +1,4 @@
-"""Which tests run beside which, where workers share them (`make test`), and which on what build."""
+"""Pytest hooks that schedule tests across workers (`make test`) and select tests by build type."""
 
 import importlib
 import os

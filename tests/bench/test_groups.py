@@ -1,4 +1,4 @@
-"""What idle groups cost is told without what it costs to ask."""
+"""Tests that the idle-group benchmark excludes the CPU cost of scraping metrics."""
 
 import argparse
 from typing import cast

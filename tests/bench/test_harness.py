@@ -1,4 +1,6 @@
-"""The benchmark harness runs against real clusters, and never counts a failure as a success."""
+"""Tests that the benchmark harness runs on real clusters and never counts a failure as a
+success.
+"""
 
 import json
 import shutil

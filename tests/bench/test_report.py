@@ -1,4 +1,4 @@
-"""The performance page and the README show what the result files contain."""
+"""Tests that the performance page and the README match the benchmark result files."""
 
 import json
 from pathlib import Path

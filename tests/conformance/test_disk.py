@@ -1,6 +1,6 @@
-"""What every disk keeps to: the simulated one, the in-memory one and LevelDB.
+"""Conformance tests for the disk adapters: simulated, in-memory and LevelDB.
 
-To add an adapter, write a `Bench` for it and give it a line in `BENCHES`.
+To add an adapter, write a `Bench` for it and add it to `BENCHES`.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
-"""What every transport keeps to: the simulated network and gRPC.
+"""Conformance tests for the transports: the simulated network and gRPC.
 
-To add an adapter, write a `Bench` for it and give it a line in `BENCHES`.
+To add an adapter, write a `Bench` for it and add it to `BENCHES`.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The Helm chart's rendered pods and hooks, run as processes with TLS. See `make ci-chart`."""
+"""Tests for the Helm chart's pods and hooks, run as processes with TLS. See `make ci-chart`."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""The Compose files' services, run as processes with their networks and published ports."""
+"""Tests for the Compose services, run as processes with their networks and published ports."""
 
 import re
 import select

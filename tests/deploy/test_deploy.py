@@ -1,6 +1,7 @@
-"""What deploy/ says about the program is so: a setting with a wrong name would be ignored.
+"""Tests that the files in deploy/ match the program that they start.
 
-`make ci-deploy` lints these files; here they are held against the program that they start.
+`make ci-deploy` lints these files. These tests catch errors such as a misspelled setting, which
+would be ignored.
 """
 
 import re

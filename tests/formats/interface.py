@@ -1,8 +1,8 @@
-"""What programs may rely on, one fact a line: calls, commands, routes, settings, metrics, loggers.
+"""Lists the public interface: calls, commands, routes, settings, metrics and loggers.
 
-`python -m tests.formats.interface` prints it. `interface-N.txt` is what it printed for a version
-that others have; `test_interface.py` holds every later version to that. So a fact says as little as
-it can: what is new changes no line of what was there.
+`python -m tests.formats.interface` prints one fact per line. `interface-N.txt` is the output for a
+released version, and `test_interface.py` checks every later version against it. Each fact is
+minimal, so that an addition to the interface never changes an existing line.
 """
 
 import contextlib

@@ -1,14 +1,14 @@
-"""Write the golden files of the present formats: `python -m tests.formats.make`.
+"""Generates the golden files for the current formats: `python -m tests.formats.make`.
 
-To be run once for each new format, which gets files of a number of its own; files of an older one
-are kept for ever, because what they hold must be read for ever. Kinds of bytes that are new are
-added to the list; what is in it already is never replaced. (Before the first release a change on
-purpose is made by removing the files first.)
+Run this once for each new format, which gets its own numbered files. The files of older formats are
+kept permanently, because those formats must remain readable. New kinds of encoded values are
+appended to the list, and existing entries are never replaced. (To change an unreleased format
+deliberately, delete its files first.)
 
-`store-1` was written by commit 88dc3d6 and `store-2` by 5dfdf60, which had transactions.
-`store-3-large` was written by 5e3ae49, which kept large values in tables; in `store-4` they have
-files of their own. The groups of `store-5` have taken commands of format 4, and those of
-`store-6` are at feature level 5.
+`store-1` was written by commit 88dc3d6, and `store-2` by 5dfdf60, which supported transactions.
+`store-3-large` was written by 5e3ae49, which stored large values in tables; `store-4` stores them
+in separate files. The groups in `store-5` have applied commands of format 4, and those in `store-6`
+are at feature level 5.
 """
 
 import asyncio

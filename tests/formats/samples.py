@@ -1,7 +1,7 @@
-"""One value of each kind that is stored or sent, for `test_formats.py`.
+"""Sample values of every stored or transmitted type, for `test_formats.py`.
 
-What is added here is added to `bytes-1.txt` by `python -m tests.formats.make`; what is there stays
-for ever.
+`python -m tests.formats.make` appends new samples to `bytes-1.txt`. Entries in that file are never
+removed.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The standard names in the Python API behave exactly like the older ones."""
+"""Tests that the standard names in the Python API behave exactly like the older ones."""
 
 from collections.abc import Callable, Iterator
 from typing import Any

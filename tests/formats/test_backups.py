@@ -1,7 +1,7 @@
-"""Golden backups keep restoring.
+"""Tests that the golden backups can still be restored.
 
-Both were taken by the release in their name, from the nodes kv-0 to kv-2 of `shardkv auto` with a
-replication factor of 5 and the settings in `SETTINGS`. Only 0.4.0 records settings.
+Each of the two backups was created by the release in its name, from nodes kv-0 to kv-2 of `shardkv
+auto`, with a replication factor of 5 and the settings in `SETTINGS`. Only 0.4.0 records settings.
 """
 
 import tarfile

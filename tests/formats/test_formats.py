@@ -1,9 +1,9 @@
-"""What was written once is read for ever: golden files of each format, kept as they were made.
+"""Tests that every format remains readable, using golden files that are never modified.
 
-- `bytes-N.txt`: one value of each kind that is stored or sent. What is written today is what was
-  written then; a difference is a new format, which takes a number of its own, files of its own
-  (`python -m tests.formats.make`) and code that still reads the old ones.
-- `store-N.tar.gz`: a whole node's directory: log and data database, promise, settings.
+- `bytes-N.txt` holds one value of every stored or transmitted type. The current code must produce
+  the same bytes. Any difference is a new format, which needs a new number, new golden files
+  (`python -m tests.formats.make`) and code that still reads the old formats.
+- `store-N.tar.gz` holds a complete node directory: WAL, data store, promise file and settings.
 """
 
 import asyncio

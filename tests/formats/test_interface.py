@@ -1,8 +1,8 @@
-"""A program that was written for a version of ours runs with every later one.
+"""Tests for backward compatibility of the public interface.
 
-`interface-N.txt` holds what such a program could rely on (`interface.py` says how it is found out).
-A line that is missing is a call, a command, a route or a name that somebody uses, and that is gone
-or means something else. Bring it back. What is new may stand beside it, and needs no line there.
+`interface-N.txt` lists what a program written for an earlier version may rely on (`interface.py`
+generates it). A missing line means that a call, command, route or name was removed or changed its
+meaning, and must be restored. Additions to the interface do not need a line in the file.
 """
 
 from pathlib import Path

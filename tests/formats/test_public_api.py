@@ -1,4 +1,4 @@
-"""A program can name every type that a public call takes, returns or raises."""
+"""Tests that every type that a public call accepts, returns or raises is exported."""
 
 import ast
 import inspect

@@ -1,4 +1,4 @@
-"""Code that inspects a transport's socket copes with a socket that has just been closed."""
+"""Tests for code that inspects a transport's socket just after the socket has been closed."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""Who has connected is judged by the port's owner, at once and whenever that changes its mind."""
+"""Tests for authorizing gRPC peers, when they connect and whenever their permissions change."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping

@@ -1,4 +1,4 @@
-"""Calls over gRPC: every way in which one can end, on real sockets."""
+"""Tests for every possible outcome of a gRPC call, on real sockets."""
 
 import asyncio
 import gc

@@ -1,4 +1,4 @@
-"""Channels over gRPC: ordered while they live, dropped rather than blocked, dialled again."""
+"""Tests for gRPC channels: ordering, dropping frames instead of blocking, and reconnection."""
 
 import asyncio
 import logging

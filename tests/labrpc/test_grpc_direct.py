@@ -1,4 +1,4 @@
-"""Direct connections beside gRPC's: taken where they can be had, and nobody depends on them."""
+"""Tests for direct connections, an optional alternative to gRPC that is used when available."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""The committed Python of the .proto files is what their generator writes."""
+"""Tests that the committed code generated from the .proto files is up to date."""
 
 from importlib import metadata
 from pathlib import Path

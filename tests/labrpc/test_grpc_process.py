@@ -1,4 +1,4 @@
-"""A peer that is a process of its own: stopped, killed, started again."""
+"""Tests for a gRPC peer in a separate process that is paused, killed and restarted."""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""Who and what a port lets in: bounds, strangers, garbage, and a port that is taken."""
+"""Tests for gRPC rejections: limits, incompatible peers, malformed input and a port in use."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What other programs find at the port: health, reflection, and the typed service."""
+"""Tests for the public gRPC services: health, reflection and the typed service."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""TLS between transports: who gets in, what both sides are told, and certificates that change."""
+"""Tests for TLS between transports: admission, errors on both sides and certificate rotation."""
 
 import asyncio
 import logging

@@ -1,4 +1,4 @@
-"""The transport on a Unix socket: processes of one machine, without a port."""
+"""Tests for the gRPC transport over Unix domain sockets."""
 
 import socket
 from pathlib import Path

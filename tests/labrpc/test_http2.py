@@ -1,6 +1,7 @@
-"""Dialling without gRPC's library, where all messages go that way: none takes a direct connection.
+"""Tests for the built-in HTTP/2 client, which connects without the gRPC library.
 
-`test_grpc_calls.py` tries the rest by both.
+Direct connections are disabled here, so all messages use HTTP/2. `test_grpc_calls.py` covers the
+remaining behavior with both clients.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""What one port has in flight: what is given back is free again."""
+"""Tests for a port's in-flight limits and the release of capacity after a request."""
 
 import asyncio
 

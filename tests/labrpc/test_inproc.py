@@ -1,4 +1,4 @@
-"""The transport of an embedded store, where it differs from a network: nothing."""
+"""Tests that the in-process transport of an embedded store behaves like a network transport."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A partner that only reads nothing is not gone; one whose machine is gone is."""
+"""Tests that keepalive distinguishes a dead machine from a peer that has only stopped reading."""
 
 import asyncio
 import os

@@ -1,8 +1,8 @@
-"""The labs' own tests of their network: a test here for each there, in virtual time.
+"""Ports of all the labs' network tests, run in virtual time.
 
-`TestTypes` is about Go's pointers, so here it tries the two kinds of handlers that we have; the
-codec's three tests are in `tests/labs/test_labgob.py`. `TestBenchmark` asks that every answer is
-right; how long they take is no matter of virtual time.
+`TestTypes` is about Go pointers, so its port tests our two kinds of handlers instead.
+`TestBenchmark` checks only that every reply is correct, because virtual time cannot measure speed.
+The three codec tests are in `tests/labs/test_labgob.py`.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""What is encoded by hand is what protobuf would have encoded, and read."""
+"""Tests that the custom encoding and decoding of large fields match protobuf's."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A call to the process's own port needs no connection, and ends as a remote call would."""
+"""Tests that calls to a process's own port need no connection and behave like remote calls."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""The gRPC transport reports a peer whose process has ended, and no peer that is alive."""
+"""Tests that the gRPC transport reports a peer that has exited, and never a live one."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable

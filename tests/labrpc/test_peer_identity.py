@@ -1,6 +1,6 @@
-"""A transport hangs up on the wrong peer, logs it, and dials again.
+"""Tests that a transport disconnects from the wrong peer, logs the event and reconnects.
 
-A `Record` plays a DNS record. Only new connections follow it, so a test passes only if the
+A `Record` simulates a DNS record. Only new connections resolve it, so a test passes only if the
 transport really opens a new connection.
 """
 

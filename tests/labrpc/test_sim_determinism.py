@@ -1,4 +1,4 @@
-"""The same seed gives the same trace, byte for byte, in every process."""
+"""Tests that the same seed produces a byte-identical trace in every process."""
 
 import asyncio
 import hashlib

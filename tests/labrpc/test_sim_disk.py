@@ -1,4 +1,4 @@
-"""What the simulated drive keeps and what it forgets; the port's rules are in tests/conformance."""
+"""Tests for what the simulated disk retains after a crash. See also tests/conformance."""
 
 import asyncio
 from collections.abc import Coroutine

@@ -1,4 +1,4 @@
-"""The virtual loop: time jumps, nothing hangs, nothing fails unseen."""
+"""Tests for the virtual-time event loop: timers, and detection of hangs and unhandled errors."""
 
 import asyncio
 import json

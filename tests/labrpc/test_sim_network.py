@@ -1,4 +1,4 @@
-"""The simulated network's faults; what it shares with gRPC is in tests/conformance."""
+"""Tests for simulated network faults. Behavior shared with gRPC is in tests/conformance."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Strangers at a TLS port: each has a bound, and none holds the loop up."""
+"""Tests that unauthenticated TLS connections are limited and cannot block the event loop."""
 
 import asyncio
 import ssl

@@ -1,4 +1,4 @@
-"""Which of our tests is which official one, what a user may call them, and the table of them."""
+"""Tests for the catalog that maps our tests to the official ones, and for selection by name."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What a failed run says first: the finding, its moment, and a hint that fits."""
+"""Tests for the summary of a failed lab run: the failure, its time and a matching hint."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Course work has files with the names of our packages: `raft.py`, `shardkv.py`, `labrpc.py`."""
+"""Tests for coursework files that shadow our packages: `raft.py`, `shardkv.py`, `labrpc.py`."""
 
 import shutil
 import subprocess

@@ -1,7 +1,8 @@
-"""The codec's tests, on what our commands travel in: msgpack, which has no types of its own.
+"""Ports of the labs' codec tests to msgpack, which encodes our commands and has no schema.
 
-The labs' codec drops in silence what a type hides, and leaves what a target held before; so it has
-to count such mistakes. Here the first is refused, and there is no target to decode into.
+The labs' codec silently drops unexported fields and keeps the previous contents of the decoding
+target, so it has to count such mistakes. Our codec rejects the first case and has no target to
+decode into.
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""The pages for teachers and students say what happens: their commands are played."""
+"""Tests that run the commands in the pages for teachers and students and check their output."""
 
 import os
 import shutil

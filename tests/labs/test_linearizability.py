@@ -1,4 +1,7 @@
-"""The judges: what is legal passes, each kind of wrong is caught, and giving up is a failure."""
+"""Tests for the linearizability checkers.
+
+Legal histories pass, each kind of violation is detected, and an inconclusive search fails.
+"""
 
 from itertools import permutations
 from math import inf

@@ -1,6 +1,7 @@
-"""The search against one that tries every order, the story of a violation, and the labs' models.
+"""Tests for the linearizability search, its violation reports and the labs' models.
 
-The judges of registers and lists: `test_linearizability.py`.
+The search is compared with a brute-force search of every ordering. The register and list checkers
+are tested in `test_linearizability.py`.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,7 @@
-"""A pair of keys that batches write together is one object: its judge sees what no key shows."""
+"""Tests for the checker that treats two keys written by the same batches as one object.
+
+It detects violations that are not visible in the history of either key alone.
+"""
 
 from math import inf
 from random import Random

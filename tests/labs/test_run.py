@@ -1,4 +1,4 @@
-"""`python -m labs` as a user calls it, on our Raft, on a right one and on a wrong one."""
+"""Tests for `python -m labs` with our Raft, another correct Raft and an incorrect one."""
 
 import asyncio
 import os

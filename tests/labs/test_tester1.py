@@ -1,4 +1,4 @@
-"""The tester's own two tests of 2025: a call gets through, and a shutdown is one."""
+"""Ports of the 2025 tester's two self-tests: RPC delivery and server shutdown."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""A cluster for all files whose tests only want one: to start it takes more than most of them."""
+"""Fixture for a cluster shared across files, since starting one takes longer than most tests."""
 
 from collections.abc import Iterator
 

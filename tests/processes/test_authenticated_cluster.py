@@ -1,5 +1,8 @@
-"""A protected cluster of real processes through its life: founded, joined, backed up, restored and
-recovered. And the hunt: no secret that it was shown can be found afterwards."""
+"""Lifecycle tests for a real cluster with authentication.
+
+They cover bootstrap, join, backup, restore and recovery, and check that no secret given to the
+cluster can be found afterwards.
+"""
 
 import asyncio
 import base64

@@ -1,4 +1,4 @@
-"""Backup and restore on real processes: while clients write, with kills; and every bad input."""
+"""Tests for backup and restore on real processes, with concurrent writes, kills and bad input."""
 
 import asyncio
 import json

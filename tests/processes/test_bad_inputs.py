@@ -1,8 +1,8 @@
-"""Bad inputs to a real cluster: keys, values and frames at their limits, impossible administration,
-and the command line where a cluster is needed to tell.
+"""Tests for invalid input to a real cluster.
 
-Limits are asked for twice: by the clerk, which refuses before it sends,
-and by frames made by hand, which the server has to refuse by itself.
+They cover keys, values and frames at their limits, invalid admin operations, and CLI errors that
+require a cluster. Each limit is tested twice: through the client, which rejects the request before
+sending it, and with raw frames, which the server must reject itself.
 """
 
 import asyncio

@@ -1,7 +1,7 @@
-"""Money moves between accounts of two groups while leaders are killed and shards move.
+"""Tests for bank transfers across two groups while leaders are killed and shards migrate.
 
-The clients and their judge are those of the simulator (`simulator/transfers.py`): at the end
-the sum is what it was, and the lists say that all came in one order.
+The clients and the checker come from the simulator (`simulator/transfers.py`). At the end, the
+total balance must be unchanged, and the lists must show a single order of all transfers.
 """
 
 import asyncio

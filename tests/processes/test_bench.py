@@ -1,4 +1,4 @@
-"""`shardkv bench` against real nodes: what it says is what it did."""
+"""Tests that `shardkv bench` accurately reports the load that it put on real nodes."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Blocking clients stay linearizable while nodes fail and workers take signals and fork."""
+"""Tests that blocking clients stay linearizable through node failures, signals and forks."""
 
 import asyncio
 import signal

@@ -1,4 +1,4 @@
-"""The calling thread and the engine give the same results on real clusters."""
+"""Tests that the calling-thread path and the request engine agree on real clusters."""
 
 from collections.abc import Callable
 from pathlib import Path

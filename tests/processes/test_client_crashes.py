@@ -1,7 +1,7 @@
-"""Programs that use the store are killed and stopped in the midst of a transaction or under a lock,
-while leaders die and shards move.
+"""Tests for clients that are killed or paused during a transaction or while holding a lock.
 
-Each program keeps a diary of what it was answered. At the end the store is held to all of them.
+Leaders are killed and shards migrate at the same time. Each client logs the responses that it
+receives, and the final state of the store is checked against all the logs.
 """
 
 import json

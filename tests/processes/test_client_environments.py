@@ -1,4 +1,4 @@
-"""The client in other people's programs: alone in an environment, and where processes fork."""
+"""Tests for the client in an isolated environment and in applications that fork."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""A short-lived client spends most of its CPU time on imports, so these tests limit them."""
+"""Tests that limit the client's imports, which dominate a short-lived client's CPU time."""
 
 import subprocess
 import sys

@@ -1,5 +1,8 @@
-"""The start-up path of containers on real processes: a cluster that forms itself, a rolling restart
-under load, an address that changes, a node that is killed anywhere in its birth."""
+"""Tests for the container startup path, on real processes.
+
+They cover automatic cluster formation, a rolling restart under load, address changes, and killing a
+node at any point of its bootstrap.
+"""
 
 import asyncio
 import json

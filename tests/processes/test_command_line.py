@@ -1,4 +1,4 @@
-"""The command line on a real cluster, as it is used from scripts and from odd terminals."""
+"""Tests for the CLI on a real cluster, as used from scripts and unusual terminals."""
 
 import os
 import shlex

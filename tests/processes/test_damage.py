@@ -1,7 +1,8 @@
-"""Every file of a node's directory damaged in turn, and directories of somebody else.
+"""Tests for corruption of each file in a node's directory, and for files from another node.
 
-A node refuses with status 4 and says what is wrong and what to do, also where LevelDB says nothing;
-or it starts, because what was damaged is not needed. The rest of the cluster never notices.
+The node must either exit with status 4 and report the problem and its remedy, even if LevelDB
+reports no error, or start because it does not need the corrupt data. The rest of the cluster must
+be unaffected.
 """
 
 import asyncio

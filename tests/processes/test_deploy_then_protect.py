@@ -1,4 +1,4 @@
-"""The three nodes of docs/deployment.md can be protected by following docs/security.md."""
+"""Tests that the steps in docs/security.md secure the three nodes from docs/deployment.md."""
 
 import os
 import re

@@ -1,5 +1,8 @@
-"""Disks that are full, that fail, and that lose power. The node ends at once with status 4, the
-rest serves, and after a restart nothing that was acknowledged is missing."""
+"""Tests for full disks, I/O errors and power loss.
+
+The node must exit immediately with status 4 while the other nodes keep serving. No acknowledged
+write may be missing after a restart.
+"""
 
 import asyncio
 import fcntl

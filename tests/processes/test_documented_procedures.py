@@ -1,19 +1,22 @@
-"""The procedures of the operator's and the reader's pages, tried as they are written.
+"""Tests that run the procedures in the documentation exactly as written.
 
-A section that holds `<!-- tried: cluster ... -->` gets a cluster of its own, made by `shardkv up`
-with these flags (`SHARDKV_...`: a setting of every node; `needs`: a program without which it is
-skipped) in a directory whose `data` it is; one that holds `<!-- tried: goes on -->` is played after
-the section before it, on the same cluster.
-Then the ```console blocks are run in order: each line that begins with `$ ` is a command for the
-shell, a line that ends with a backslash goes on in the next, and what follows is what it prints, on
-either stream, where `...` stands for anything within a line, and alone on a line for any lines. A
-```python block is a program, which must end well. What is not a command is done by a remark:
+A section that contains `<!-- tried: cluster ... -->` gets its own cluster, which `shardkv up`
+creates with the given flags in the `data` subdirectory of the working directory. `SHARDKV_...` sets
+a setting on every node, and `needs` names a program without which the section is skipped. A section
+that contains `<!-- tried: goes on -->` runs after the previous section, on the same cluster.
 
-- `<!-- tried: directory needs=... -->`: in place of a cluster; the section starts one itself.
-- `<!-- tried: lose n2 -->`: its machine and its disk.
-- `<!-- tried: soon -->`: what the next command prints comes in a while; it is asked again.
+The ```console blocks run in order. A line that starts with `$ ` is a shell command, and a trailing
+backslash continues it on the next line. The lines that follow are the expected output on either
+stream. In the output, `...` matches any text within a line, or any number of lines if it is on a
+line by itself. A ```python block is a program that must exit successfully. Other actions are
+specified in comments:
 
-A command that ends with `&` goes on. Ports are written as the defaults, and exchanged.
+- `<!-- tried: directory needs=... -->` replaces `cluster` if the section starts its own.
+- `<!-- tried: lose n2 -->` simulates the loss of the node's machine and disk.
+- `<!-- tried: soon -->` retries the next command until it prints the expected output.
+
+A command that ends with `&` runs in the background. The pages use the default ports, and the tests
+substitute their own.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Two copies of one node's directory are run at once: the later one ends, however it was found."""
+"""Tests that when two copies of a node's directory run at the same time, the later one exits."""
 
 import asyncio
 import shutil

@@ -1,4 +1,4 @@
-"""A program may open and close the client in one event loop after another."""
+"""Tests for opening and closing the client in successive event loops."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""The log of events, and what gRPC's health check says, of real nodes."""
+"""Tests for the event log and the gRPC health status of real nodes."""
 
 import json
 import time

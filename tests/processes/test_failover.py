@@ -1,4 +1,4 @@
-"""Real nodes replace a killed leader without an election timeout, and keep one that is alive."""
+"""Tests that real nodes replace a killed leader before the election timeout, but not a live one."""
 
 import asyncio
 from pathlib import Path

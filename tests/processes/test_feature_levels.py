@@ -1,4 +1,4 @@
-"""Three versions of the program in one cluster, from the first one to this, during an upgrade."""
+"""Tests for upgrading a cluster that mixes three versions, from the first to the current one."""
 
 import asyncio
 import signal

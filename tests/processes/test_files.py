@@ -1,4 +1,4 @@
-"""Files of any size on a real cluster: by every door, and while whoever has them is killed."""
+"""Tests for files of any size on a real cluster, through every API and with process kills."""
 
 import hashlib
 import os

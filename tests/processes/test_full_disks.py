@@ -1,8 +1,9 @@
-"""Disks that are really full, one a node, under load: `make ci-real`.
+"""Tests that fill a separate real disk for each node under load. Run with `make ci-real`.
 
-Below the watermark a node leads nothing and takes no clients' writes; without a byte left it ends,
-and comes back on what its ballast leaves. What was acknowledged is there all the time, and all of
-it lifts by itself. `test_healing.py` has the short forms, on one disk for all nodes.
+Below the free-space watermark, a node leads no groups and rejects client writes. With no space
+left, it exits, and then restarts using the space freed by its ballast. Acknowledged writes remain
+available throughout, and the restrictions are lifted automatically. `test_healing.py` has shorter
+versions in which all nodes share one disk.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Three nodes join three that are full, and nobody types anything."""
+"""Tests for automatic scale-out when three nodes join three nodes that are at capacity."""
 
 import json
 import time

@@ -1,4 +1,4 @@
-"""Real nodes die for good, and their disks fill up; the cluster gets over it by itself."""
+"""Tests for self-healing on real nodes after permanent node loss and full disks."""
 
 import asyncio
 import json

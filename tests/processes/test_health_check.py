@@ -1,4 +1,4 @@
-"""gRPC's health check says the same as `/readyz`, of a node that is blank, too."""
+"""Tests that the gRPC health check agrees with `/readyz`, including on an uninitialized node."""
 
 import asyncio
 import socket

@@ -1,4 +1,4 @@
-"""What the tests of real processes lean on."""
+"""Tests for the support code that the real-process tests depend on."""
 
 import socket
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Real nodes keep writes while a majority is away, and no value is lost unnoticed."""
+"""Tests that real nodes accept hinted writes without a quorum and never silently lose a value."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Hinted writes on real nodes: siblings in prefix commands, salvage, restarts and upgrades."""
+"""Tests for hinted writes on real nodes: siblings by prefix, salvage, restarts and upgrades."""
 
 import json
 import shutil

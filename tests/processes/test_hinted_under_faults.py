@@ -1,7 +1,7 @@
-"""Real nodes under random faults lose no write that was acknowledged with `consistency="one"`.
+"""Tests that random faults on real nodes lose no write acknowledged with `consistency="one"`.
 
-`TEST_SEED` repeats the choices of a run, though not its timing. `TEST_NODES` sets the cluster size.
-Keys are written for a few seconds only, so that later writes do not hide a loss.
+`TEST_SEED` reproduces a run's random choices, but not its timing. `TEST_NODES` sets the cluster
+size. Each key is written for only a few seconds, so that later writes do not hide a loss.
 """
 
 import asyncio

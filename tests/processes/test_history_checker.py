@@ -1,4 +1,4 @@
-"""The judge is judged: by histories that are wrong in one way each, and by brute force."""
+"""Tests for the history checker, using histories with one violation each and brute force."""
 
 from itertools import permutations
 from math import inf

@@ -1,4 +1,4 @@
-"""The front door of real nodes under clients that mean no good, and what the logs keep of them."""
+"""Tests for the HTTP server of real nodes with misbehaving clients, and for what it logs."""
 
 import asyncio
 import http.client

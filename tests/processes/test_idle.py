@@ -1,7 +1,7 @@
-"""What a cluster costs that does nothing: three nodes, two groups and the controller.
+"""Tests for the resource usage of an idle cluster with three nodes, two groups and a controller.
 
-These measure, and so depend on the machine. The aims are 100 MB and 2 % of a core a node; what is
-asserted leaves room for a machine that has other things to do.
+The measurements depend on the machine. The targets are 100 MB and 2% of a core per node; the
+assertions leave a margin for busy machines.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Ctrl-C in a command, and what a node needs of its surroundings."""
+"""Tests for Ctrl-C in CLI commands and for a node's requirements on its environment."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The job queue of the examples: its workers are killed again and again."""
+"""Tests for the example job queue while its workers are repeatedly killed."""
 
 import random
 import subprocess

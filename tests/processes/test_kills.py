@@ -1,4 +1,7 @@
-"""kill -9 of one, of most, of all; and the orderly ends. Nothing acknowledged is ever lost."""
+"""Tests for kill -9 of one, most or all nodes, and for graceful shutdown.
+
+No acknowledged write may be lost.
+"""
 
 import asyncio
 import os

@@ -1,4 +1,7 @@
-"""Several busy groups on the same nodes share messages and syncs: counted, as times tell little."""
+"""Tests that busy groups on the same nodes share messages and fsyncs.
+
+The tests count these operations, because timings are unreliable.
+"""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""A user with a prefix at a cluster of real processes: what it can do, and when that ends."""
+"""Tests for the permissions of a prefix-restricted user on a real cluster, and their revocation."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""`shardkv lock` on a real cluster, as scripts use it."""
+"""Tests for `shardkv lock` on a real cluster, as used from scripts."""
 
 import json
 import os

@@ -1,9 +1,10 @@
-"""Real processes under faults for long, by the numbers of the scenarios: `make ci-real`.
+"""Long fault injection tests on real processes, numbered by scenario. Run with `make ci-real`.
 
-Each plays for some half a minute under a dense load and judges all that clients saw: linearizable
-(C1), nothing twice (C3), nothing acknowledged lost (C8). Their short forms are in `test_kills.py`,
-`test_pauses.py`, `test_disk_faults.py`, `test_damage.py` and `test_moves_under_fire.py`; links are
-in `test_network_faults.py`, mixed versions (12) in `test_versions.py`.
+Each test runs for about 30 seconds under heavy load and then checks the client history: it is
+linearizable (C1), no write is applied twice (C3), and no acknowledged write is lost (C8). Shorter
+versions are in `test_kills.py`, `test_pauses.py`, `test_disk_faults.py`, `test_damage.py` and
+`test_moves_under_fire.py`. Network faults are in `test_network_faults.py`, and mixed versions
+(scenario 12) are in `test_versions.py`.
 """
 
 import asyncio

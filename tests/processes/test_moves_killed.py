@@ -1,5 +1,8 @@
-"""Three nodes, two groups: a shard moves to and fro under load, and at each step of it the leader
-that has just taken the step is ended by kill -9."""
+"""Tests for killing a leader at each step of a shard migration.
+
+A shard moves back and forth between two groups on three nodes under load. After each step, the
+leader that performed it is killed with kill -9.
+"""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Three nodes, two groups: shards move back and forth under load while processes are killed."""
+"""Tests for shard migration between two groups on three nodes, under load and process kills."""
 
 import asyncio
 from pathlib import Path

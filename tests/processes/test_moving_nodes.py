@@ -1,5 +1,7 @@
-"""Replicas and leaderships moved on real processes, under load: nothing acknowledged is lost, and
-the clients hardly notice."""
+"""Tests for moving replicas and leadership between real processes under load.
+
+No acknowledged write may be lost, and clients must see little disruption.
+"""
 
 import asyncio
 import json

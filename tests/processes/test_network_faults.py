@@ -1,7 +1,8 @@
-"""Links that are cut one way, in part, slowed and broken, under load, through a proxy each.
+"""Tests for one-way and partial partitions and for slow or broken links, under load.
 
-Numbers (3) to (6) of the scenarios for real processes, without root. The short ones run with every
-test, those marked `real` by `make ci-real`: the same scenario with more operations and cycles.
+These are real-process scenarios 3 to 6. Each link goes through a proxy, so the tests do not need
+root. The short versions are part of the default test run. `make ci-real` runs those marked `real`,
+which use more operations and cycles.
 """
 
 import asyncio

@@ -1,7 +1,8 @@
-"""Nodes that each have a certificate of their own, for their own address alone.
+"""Tests for nodes whose certificates are each valid only for that node's address.
 
-Nobody is registered when a cluster is founded, and nobody can register while most nodes have
-addresses that the others do not know yet."""
+No node is registered at bootstrap, and no node can register while most nodes have addresses that
+the others do not know yet.
+"""
 
 import signal
 import subprocess

@@ -1,4 +1,4 @@
-"""Cordons, drains and address reuse with real processes, including those of release 0.3.0."""
+"""Tests for cordons, drains and address reuse on real processes, including release 0.3.0."""
 
 import json
 import signal

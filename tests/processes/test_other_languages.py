@@ -1,4 +1,4 @@
-"""The client of docs/examples that is not in Python, run as its first lines say."""
+"""Tests for the JavaScript client in docs/examples, run as its header comment describes."""
 
 import shutil
 import subprocess

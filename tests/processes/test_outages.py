@@ -1,5 +1,7 @@
-"""Without a majority everybody is told the same: how many nodes answer, how many are needed, and
-which to start."""
+"""Tests that all commands and errors report a quorum loss consistently.
+
+They must state how many nodes respond, how many are needed, and which nodes to start.
+"""
 
 import asyncio
 import re

@@ -1,4 +1,4 @@
-"""A leader that stands still for ten seconds and wakes up believing that it leads."""
+"""Tests for a leader that is paused for 10 seconds and resumes unaware that it was deposed."""
 
 import asyncio
 import time

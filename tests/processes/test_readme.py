@@ -1,8 +1,7 @@
-"""README.md, followed to the letter as a newcomer does: every command, every block of code.
+"""Tests that run every command and code block in README.md as a new user would.
 
-Ports are exchanged for ours; all else runs as it stands there. A command that is added to the
-README needs a line here that says what must come of it. What the README promises besides is held
-by the tests that `tests/test_promises.py` names.
+Only the ports are substituted. When you add a command to the README, add its expected result here.
+`tests/test_promises.py` lists the tests that cover the README's other claims.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Reads on any replica, lists and exports, on real processes and by the command line."""
+"""Tests for replica reads, listings and exports on real processes, through the CLI."""
 
 import json
 from pathlib import Path

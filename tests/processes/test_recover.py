@@ -1,4 +1,4 @@
-"""When a majority is lost, on real processes: nodes are killed and their directories deleted."""
+"""Tests for recovery from quorum loss, in which real nodes are killed and their data deleted."""
 
 import asyncio
 import json

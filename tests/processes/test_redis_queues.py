@@ -1,6 +1,6 @@
-"""Queues of other projects on two gateways and real nodes, of which one is killed meanwhile.
+"""Tests for third-party job queues on two Redis gateways while a real node is killed.
 
-`REDIS_JOBS=1000` makes the long form of it.
+Set `REDIS_JOBS=1000` for a longer run.
 """
 
 import os

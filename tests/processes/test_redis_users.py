@@ -1,4 +1,7 @@
-"""A gateway before a cluster with users and TLS: it has no rights, and users share nothing."""
+"""Tests for the Redis gateway on a cluster with authentication and TLS.
+
+The gateway has no permissions of its own, and users are isolated from each other.
+"""
 
 import itertools
 import json

@@ -1,4 +1,4 @@
-"""A cluster that `shardkv up` starts from a backup behaves like the one that was backed up."""
+"""Tests that a cluster that `shardkv up` restores from a backup behaves like the original."""
 
 import json
 import tarfile

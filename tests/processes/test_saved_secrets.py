@@ -1,4 +1,4 @@
-"""Password and node secret files from Windows editors work, also across an upgrade from 0.3.0."""
+"""Tests for password and node secret files from Windows editors, including upgrades from 0.3.0."""
 
 import subprocess
 from base64 import b64encode

@@ -1,4 +1,4 @@
-"""A node whose settings lose, or change, the number of shards stays like the others."""
+"""Tests that a missing or changed shard count setting cannot make a node diverge from its peers."""
 
 import asyncio
 import signal

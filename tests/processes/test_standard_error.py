@@ -1,4 +1,4 @@
-"""A node whose standard error nobody reads: systemd and containers hold the other end."""
+"""Tests for a node whose stderr pipe is not being read, as can happen in systemd or containers."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""A cluster of real processes that speaks TLS on all its ports, and who is let in."""
+"""Tests for client admission on a real cluster that uses TLS on all ports."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""A real cluster that sends its spans to a collector, and one whose collector is away."""
+"""Tests for exporting spans from a real cluster, including to an unavailable collector."""
 
 import http.client
 import time

@@ -1,4 +1,4 @@
-"""Transactions in a cluster of real processes, whose nodes are of two versions for a while."""
+"""Tests for transactions on a real cluster that temporarily runs two versions."""
 
 import asyncio
 import signal

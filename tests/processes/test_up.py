@@ -1,4 +1,4 @@
-"""`shardkv up` on real processes: what a newcomer does, and what ends it."""
+"""Tests for `shardkv up` on real processes: first use and shutdown."""
 
 import json
 import os

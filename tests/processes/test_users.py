@@ -1,4 +1,4 @@
-"""What an operator types to give a cluster users, and how all other commands behave there."""
+"""Tests for the user management commands, and for other commands with authentication enabled."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""`shardkv ctl verify` on real nodes, one of which has another row than the others."""
+"""Tests for `shardkv ctl verify` on real nodes, one of which has a divergent row."""
 
 import asyncio
 import json

@@ -1,9 +1,8 @@
-"""Nodes of two versions in one cluster: rolling upgrades, and what is refused.
+"""Tests for rolling upgrades and the rejection of incompatible versions.
 
-Number (12) of the scenarios for real processes. The newer version is this one that says it is
-newer (`tests/support/versions.py`): what is tried is the rule by which versions find each other or
-refuse, on the wire and on the disk. The short form runs with every test, the long one by
-`make ci-real`.
+This is real-process scenario 12. The newer version is the current code reporting a higher version
+number (`tests/support/versions.py`), so the tests cover the compatibility rules on the wire and on
+disk. The short version is part of the default test run; `make ci-real` runs the long one.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Watches on a real cluster, by every door: what they tell, also while a leader is killed."""
+"""Tests for watches on a real cluster through every API, including while a leader is killed."""
 
 import asyncio
 import json

@@ -1,6 +1,6 @@
-"""Runs the key/value lab's scenarios in virtual time, on any implementation.
+"""Fixtures that run the key/value lab's scenarios in virtual time, on any implementation.
 
-Each module says which edition it is.
+Each test module declares its edition of the lab.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Key/value lab of 2024, part 4B: snapshots. Each test is the official one of its name."""
+"""Ports of the official tests for the 2024 key/value lab, part 4B (snapshots)."""
 
 import asyncio
 from functools import partial

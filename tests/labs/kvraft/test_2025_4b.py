@@ -1,4 +1,4 @@
-"""Key/value lab of 2025, part 4B: no snapshots. Each test is the official one of its name."""
+"""Ports of the official tests for the 2025 key/value lab, part 4B (no snapshots)."""
 
 from functools import partial
 

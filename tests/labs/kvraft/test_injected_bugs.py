@@ -1,4 +1,4 @@
-"""The key/value suites have teeth: each safeguard is broken once, and one of their tests fails."""
+"""Mutation tests for the key/value suites: breaking any safeguard must fail one of their tests."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence

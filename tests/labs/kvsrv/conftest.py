@@ -1,4 +1,4 @@
-"""Runs the single-server labs' scenarios in virtual time; each module says which edition it is."""
+"""Fixtures that run the single-server labs in virtual time. Each module declares its edition."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,8 @@
-"""The key/value server lab of 2024. Each test is the official one of its name.
+"""Ports of the official tests for the 2024 key/value server lab.
 
-The originals measure the heap of the whole process. So do the three tests of large values; those
-of very many clients measure what the server keeps, since clerks and ends are Python objects here.
+The original tests measure the heap of the whole process, as do the three large-value tests here.
+The tests with many clients measure only the server's memory, because clerks and network endpoints
+are Python objects here.
 """
 
 import asyncio

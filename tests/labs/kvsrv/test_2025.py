@@ -1,4 +1,4 @@
-"""The key/value server lab of 2025. Each test is the official one of its name."""
+"""Ports of the official tests for the 2025 key/value server lab."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The lock lab of 2025, on the versioned server. Each test is the official one of its name."""
+"""Ports of the official tests for the 2025 lock lab, which uses the versioned server."""
 
 import asyncio
 from functools import partial

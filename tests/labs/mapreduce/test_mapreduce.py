@@ -1,8 +1,8 @@
-"""The MapReduce lab's seven tests, on real processes. Each is the official one of its name.
+"""Ports of the seven official tests for the MapReduce lab, run on real processes.
 
-What a test does is a script below; most of its time is sleep, that of the apps. So the scripts of
-all chosen tests run beside each other, each on a job of its own, the longest first, and a test
-awaits its own and checks what came of it.
+Each test has a script below, which spends most of its time waiting for the apps to sleep. The
+scripts of all selected tests therefore run concurrently, longest first, each with its own job. A
+test waits for its script and checks the result.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The parts of the MapReduce lab below its processes: schedule, files, protocol, apps, inputs."""
+"""Unit tests for the MapReduce lab's scheduler, files, protocol, apps and inputs."""
 
 from collections import Counter
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The page of a run: one file, the run itself is the same with and without it."""
+"""Tests that a run's HTML report is self-contained and that recording does not alter the run."""
 
 import asyncio
 import json

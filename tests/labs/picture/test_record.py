@@ -1,4 +1,4 @@
-"""What a recorder keeps: what changed, when, and the last of what is many."""
+"""Tests for the run recorder, which stores timestamped changes and retains the most recent."""
 
 from simulator.page import record
 from simulator.page.record import Blame, End, Finding, Kind, Recorder, Role, Slot, Span, Up

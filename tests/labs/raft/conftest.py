@@ -1,4 +1,4 @@
-"""Runs the raft lab's scenarios in virtual time, in both editions, on any implementation."""
+"""Fixtures that run both editions of the Raft lab in virtual time, on any implementation."""
 
 import pytest
 

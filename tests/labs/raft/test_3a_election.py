@@ -1,4 +1,4 @@
-"""Raft lab, part 3A: leader election. Each test is the official one of its name."""
+"""Ports of the official tests for the Raft lab, part 3A (leader election)."""
 
 import asyncio
 

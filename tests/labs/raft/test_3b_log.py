@@ -1,4 +1,4 @@
-"""Raft lab, part 3B: the log. Each test is the official one of its name."""
+"""Ports of the official tests for the Raft lab, part 3B (log replication)."""
 
 import asyncio
 

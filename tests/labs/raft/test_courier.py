@@ -1,4 +1,4 @@
-"""Requests and answers on the lab network: one call each, paired, and never waited for in vain."""
+"""Tests for pairing Raft requests and responses into single calls on the lab network."""
 
 import asyncio
 from collections.abc import Coroutine

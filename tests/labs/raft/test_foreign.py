@@ -1,4 +1,4 @@
-"""Somebody else's Raft below the tester: what its persister keeps, and which figures are shown."""
+"""Tests for running a third-party Raft in the tester: its persister and reported statistics."""
 
 import asyncio
 from collections.abc import Mapping

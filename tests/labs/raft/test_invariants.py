@@ -1,4 +1,4 @@
-"""The observer has teeth: each safeguard is broken once, and the run fails by its invariant."""
+"""Mutation tests for the Raft observer: breaking a safeguard must violate its invariant."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,4 +1,4 @@
-"""A lab run is a number: the same seed is the same run, in every process."""
+"""Tests that a seed reproduces the same lab run in every process."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Runs a scenario on several clusters one after the other, each with a seed of its own."""
+"""Fixture that runs a scenario on several clusters in sequence, each with its own seed."""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""`labs run raft+`: the Raft scenarios of `labs/harness/extra_scenarios.py`."""
+"""Tests for `labs run raft+`, the Raft scenarios in `labs/harness/extra_scenarios.py`."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""`raft+` finds the mistakes that it is for, and refuses no right design."""
+"""Tests that `raft+` detects the bugs that it targets and accepts correct designs."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Runs the replicated state machine's scenarios in virtual time."""
+"""Fixture that runs the replicated state machine lab's scenarios in virtual time."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""The replicated state machine lab of 2025. Each test is the official one of its name."""
+"""Ports of the official tests for the 2025 replicated state machine lab."""
 
 import asyncio
 from collections.abc import Callable

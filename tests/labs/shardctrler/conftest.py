@@ -1,4 +1,4 @@
-"""Runs the shard controller lab's scenarios (2024, 5A) in virtual time."""
+"""Fixture that runs the shard controller lab's scenarios (2024, 5A) in virtual time."""
 
 from collections.abc import Awaitable, Callable
 

@@ -1,8 +1,8 @@
-"""Shard controller lab, part 5A (2024). Each test is the official check of its name.
+"""Ports of the official checks for the 2024 shard controller lab, part 5A.
 
-The originals' checks of minimal movement look at gids that do not exist, so they check nothing;
-here they look at the groups that are there. The original search for a leader in `AgreeConfig` never
-looks again at whom it found; here it does.
+The original checks for minimal shard movement inspect GIDs that do not exist, so they always pass.
+These ports inspect the existing groups. The original leader search in `AgreeConfig` never rechecks
+the leader that it found; this port does.
 """
 
 import asyncio

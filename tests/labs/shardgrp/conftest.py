@@ -1,4 +1,4 @@
-"""Runs the shard group lab's scenarios (2025, lab 5) in virtual time."""
+"""Fixture that runs the shard group lab's scenarios (2025, lab 5) in virtual time."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Shard configurations of the 2025 lab: the official test, and the answers that the lab knows."""
+"""Tests for the 2025 lab's shard configurations: the official test and reference results."""
 
 import pytest
 

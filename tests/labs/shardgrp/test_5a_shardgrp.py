@@ -1,4 +1,4 @@
-"""Shard group lab (2025), part 5A: moving shards. Each test is the official one of its name."""
+"""Ports of the official tests for the 2025 shard group lab, part 5A (shard migration)."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Shard group lab (2025), part 5B: a controller that fails. Each test is the official one."""
+"""Ports of the official tests for the 2025 shard group lab, part 5B (controller failure)."""
 
 import asyncio
 from collections.abc import Awaitable

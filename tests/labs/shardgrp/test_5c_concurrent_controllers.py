@@ -1,4 +1,4 @@
-"""Shard group lab (2025), part 5C: controllers that compete. Each test is the official one."""
+"""Ports of the official tests for the 2025 shard group lab, part 5C (concurrent controllers)."""
 
 import asyncio
 

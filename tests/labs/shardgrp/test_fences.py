@@ -1,4 +1,4 @@
-"""What the lab's calls to shard groups promise, besides what the official tests look at."""
+"""Tests for idempotence and fencing of shard group RPCs, beyond the lab's official tests."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A shard lab run is a number: the same seed is the same run in every process, of both editions."""
+"""Tests that a seed reproduces the same shard lab run in every process, for both editions."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Runs the sharded store lab's scenarios (2024, 5A static and 5B) in virtual time."""
+"""Fixture that runs the sharded store lab's scenarios (2024, 5A static and 5B) in virtual time."""
 
 import asyncio
 

@@ -1,8 +1,8 @@
-"""Sharded store lab (2024): static shards, movement, and the two challenges.
+"""Ports of the official tests for the 2024 sharded store lab.
 
-Each test is the official one of its name, with its parameters. While they run, every replica is
-held to Raft's invariants, and every applied entry to this: one group at most serves a shard, and a
-group takes configurations one by one.
+They cover static shards, shard migration and the two challenges, with the original parameters.
+Every replica is also checked against Raft's invariants, and every applied entry against two more:
+at most one group serves a shard, and a group applies configurations one at a time.
 """
 
 import asyncio

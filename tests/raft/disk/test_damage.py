@@ -1,7 +1,8 @@
-"""Every file of a node's log, data and promise damaged in turn on real LevelDB, while it is down.
+"""Tests for corruption of each WAL, data and promise file of a stopped node, on real LevelDB.
 
-D4 and D5 of the fault matrix. Whatever LevelDB itself says (about a log that was cut: nothing), the
-node either starts with everything it had promised, or refuses.
+These are D4 and D5 in the fault matrix. The node must either start with all the state that it has
+acknowledged or refuse to start, regardless of what LevelDB reports. (LevelDB reports no error for a
+truncated log.)
 """
 
 import asyncio

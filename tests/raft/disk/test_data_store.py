@@ -1,4 +1,4 @@
-"""A replica's rows: commits, snapshots out and in, garbage, and how log and state come together."""
+"""Tests for the data store: commits, snapshots, garbage collection and consistency with the log."""
 
 import asyncio
 from collections.abc import Iterator

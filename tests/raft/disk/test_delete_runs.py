@@ -1,4 +1,4 @@
-"""Long runs of deletes, as the clean-up of ranges makes them."""
+"""Tests for tracking the long runs of deletes that range cleanup produces."""
 
 from raft.disk.delete_runs import (
     RUN_BYTES_MAX,
