@@ -262,8 +262,8 @@ def test_the_pages_are_there() -> None:
     """Each with what its commands print; one that goes on belongs to the one before."""
     played = sections()
 
-    assert {"Replace a dead node", "How many copies", "Rolling restart"} <= set(played)
-    assert {"What the cluster mends by itself", "Which read to use"} <= set(played)
+    assert {"Replace a dead node", "Replication factor", "Rolling restart"} <= set(played)
+    assert {"Self-healing", "Which read to use"} <= set(played)
     assert all(
         any(isinstance(step, Command | Program) for step in steps) for steps in played.values()
     )

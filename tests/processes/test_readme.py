@@ -183,7 +183,7 @@ def test_run_it_for_long(newcomer: Newcomer) -> None:
     n7 = cluster.start_node(cluster.data / "n7")
     wait_for(lambda: b"n7" in cluster.cli("status").out, "n7 to be known")
 
-    lines = [line for line, _ in commands(section("At a glance", "docs/operations.md"))]
+    lines = [line for line, _ in commands(section("Common commands", "docs/operations.md"))]
     for line in lines:
         newcomer.types(line, FOR_LONG[line])
 
