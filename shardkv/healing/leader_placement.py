@@ -1,28 +1,28 @@
 """Leader placement: choose which node leads each group. This module performs no I/O.
 
 All requests that reach a node in one event loop iteration share one WAL write and one round trip to
-each follower. Several groups on the same set of nodes (a *crew*) therefore cost little more than
+each follower. Several groups on the same set of nodes (a *copyset*) therefore cost little more than
 one group if a single node (their *home*) leads them all. With three different leaders, they cost
 three such rounds.
 
 However, a node runs on one event loop. Once that is saturated, three leaders outperform one: by a
 factor of 2.5 for gets, and slightly for puts. Placement therefore depends on load:
 
-- Consolidation: if the combined load of a crew's nodes is below half of one event loop, its leaders
-  move to the node that already leads most of its groups. There is no fixed preferred leader, so a
-  node that returns does not get its previous groups back.
+- Consolidation: if the combined load of a copyset's nodes is below half of one event loop, its
+  leaders move to the node that already leads most of its groups. There is no fixed preferred
+  leader, so a node that returns does not get its previous groups back.
 - Relief: if an event loop is nearly saturated, its node transfers the group that gives the largest
   improvement.
 - Between these thresholds, nothing moves.
-- Spreading: no node is the home of two more crews than another eligible node. A crew moves only to
-  a node whose event loop stays at most half busy.
+- Spreading: no node is the home of two more copysets than another eligible node. A copyset moves
+  only to a node whose event loop stays at most half busy.
 
 Under any constant load, these rules terminate. Let P be the sum over all nodes of the squared load
 in excess of `CALM`. Relief happens only if both nodes end up at least `GAIN` less busy than the
 saturated node was, which lowers P. Consolidation and spreading leave the receiving node at or below
 `CALM`, so they never raise P. Between two steps that lower P, consolidation reduces the number of
-groups that are not at their home, and spreading, which moves only whole crews, reduces the sum of
-the squared crew counts by at least 2.
+groups that are not at their home, and spreading, which moves only whole copysets, reduces the sum
+of the squared copyset counts by at least 2.
 
 Nodes on one machine share its CPU cores. If a saturated event loop is also waiting for a core,
 another node on that machine would be no faster.
@@ -37,7 +37,7 @@ from shardctrler.types import CONTROLLER
 FULL: Final = 0.75
 """The utilization at which an event loop counts as nearly saturated."""
 CALM: Final = 0.5
-"""The combined utilization up to which one event loop handles all the work of a crew's nodes."""
+"""The combined utilization up to which one event loop handles all the work of a copyset's nodes."""
 GAIN: Final = 0.1
 """The minimum by which both nodes must end up less busy than the saturated node was."""
 CROWDED: Final = 0.1
@@ -80,15 +80,15 @@ def next_leader_transfers(
     Args:
         loops: The load of each live node.
     """
-    crews: dict[frozenset[str], list[LedGroup]] = {}
+    copysets: dict[frozenset[str], list[LedGroup]] = {}
     for group in groups:
-        crews.setdefault(group.nodes, []).append(group)
-    known = [crew for crew in crews.values() if _busy(crew[0].nodes, loops) is not None]
+        copysets.setdefault(group.nodes, []).append(group)
+    known = [copyset for copyset in copysets.values() if _busy(copyset[0].nodes, loops) is not None]
     relief = _relief(groups, loops)
     if relief is not None:
         return relief
-    for crew in known:
-        if (gathering := _gathering(crew, loops)) is not None:
+    for copyset in known:
+        if (gathering := _gathering(copyset, loops)) is not None:
             return gathering
     return _spreading(known, loops)
 
@@ -130,23 +130,25 @@ def _share_cores(one: LoopLoad, other: LoopLoad) -> bool:
     return bool(one.machine) and one.machine == other.machine
 
 
-def _gathering(crew: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> LeaderTransfers | None:
-    """Return the transfers that consolidate a crew's leaders on its home.
+def _gathering(
+    copyset: Sequence[LedGroup], loops: Mapping[str, LoopLoad]
+) -> LeaderTransfers | None:
+    """Return the transfers that consolidate a copyset's leaders on its home.
 
     The controller group moves last, because the active healer moves with it.
     """
-    busy = _busy(crew[0].nodes, loops)
+    busy = _busy(copyset[0].nodes, loops)
     if busy is None or busy > CALM:
         return None
-    leads = Counter(group.leader for group in crew if _is_fit(group.leader, loops))
+    leads = Counter(group.leader for group in copyset if _is_fit(group.leader, loops))
     if not leads:
         return None
     work, stores = Counter[str](), Counter[str]()
-    for group in crew:
+    for group in copyset:
         work[group.leader] += round(1000 * group.work)
         stores[group.leader] += group.gid != CONTROLLER
     home = min(leads, key=lambda node: (-leads[node], -work[node], -stores[node], node))
-    away = [group for group in crew if group.leader != home and home in group.heirs]
+    away = [group for group in copyset if group.leader != home and home in group.heirs]
     if not away:
         return None
     first = tuple([group for group in away if group.gid != CONTROLLER]) or tuple(away)
@@ -159,25 +161,33 @@ def _is_fit(node: str, loops: Mapping[str, LoopLoad]) -> bool:
 
 
 def _spreading(
-    crews: Sequence[Sequence[LedGroup]], loops: Mapping[str, LoopLoad]
+    copysets: Sequence[Sequence[LedGroup]], loops: Mapping[str, LoopLoad]
 ) -> LeaderTransfers | None:
-    """Return the transfers that spread crews more evenly, moving the controller's crew last."""
-    homes = [(crew, crew[0].leader) for crew in crews if len({group.leader for group in crew}) == 1]
+    """Return the transfers that spread copysets evenly, moving the controller's copyset last."""
+    homes = [
+        (copyset, copyset[0].leader)
+        for copyset in copysets
+        if len({group.leader for group in copyset}) == 1
+    ]
     count = Counter(home for _, home in homes)
     best: tuple[int, LeaderTransfers] | None = None
-    for crew, home in sorted(homes, key=lambda each: any(g.gid == CONTROLLER for g in each[0])):
-        for node in _takers(crew, loops):
+    for copyset, home in sorted(homes, key=lambda each: any(g.gid == CONTROLLER for g in each[0])):
+        for node in _takers(copyset, loops):
             gap = count[home] - count[node]
             if gap >= 2 and (best is None or gap > best[0]):
                 reason = f"{home} leads the groups of {count[home]} node sets, and {node} only "
-                best = gap, LeaderTransfers(node, tuple(crew), f"{reason}{count[node]}")
+                best = gap, LeaderTransfers(node, tuple(copyset), f"{reason}{count[node]}")
     return None if best is None else best[1]
 
 
-def _takers(crew: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> Iterator[str]:
-    """Yield the nodes that could lead all of a crew's groups without exceeding `CALM`."""
-    work = sum(group.work for group in crew)
-    for node in sorted(crew[0].heirs):
+def _takers(copyset: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> Iterator[str]:
+    """Yield the nodes that could lead all of a copyset's groups without exceeding `CALM`."""
+    work = sum(group.work for group in copyset)
+    for node in sorted(copyset[0].heirs):
         busy = loops[node].busy
-        if busy is not None and busy + work <= CALM and all(node in group.heirs for group in crew):
+        if (
+            busy is not None
+            and busy + work <= CALM
+            and all(node in group.heirs for group in copyset)
+        ):
             yield node
