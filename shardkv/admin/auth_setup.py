@@ -87,8 +87,7 @@ async def enable_initial_auth(
 async def check_joining(
     transport: Transport, address: str, found: ClusterInfo, *, proves: bool
 ) -> None:
-    """Check that the cluster will authenticate a new node. The check passes if there is no
-    response.
+    """Check that the cluster will authenticate a new node. No response counts as success.
 
     Args:
         transport: Presents the credentials that the new node will use.

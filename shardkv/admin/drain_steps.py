@@ -190,9 +190,7 @@ def _last_wait(nodes: Sequence[str], cluster: Observation) -> Wait | Complete:
 def _departure_order(
     nodes: Sequence[str], voters: Sequence[str], leader: str, cluster: Observation
 ) -> list[str]:
-    """Order the departing voters: unresponsive ones first, to regain redundancy; the leader
-    last.
-    """
+    """Order the departing voters: unresponsive ones first, for redundancy, and the leader last."""
     departing = [node for node in voters if node in nodes]
     return sorted(departing, key=lambda node: (_is_running(node, cluster), node == leader, node))
 
@@ -294,9 +292,7 @@ def _is_changing(group: ReplicaStatus) -> bool:
 
 
 def _is_stalled(group: ReplicaStatus, cluster: Observation) -> bool:
-    """Return whether a change is waiting for an unresponsive node and must not block other
-    groups.
-    """
+    """Return whether a change is stuck on an unresponsive node and must not block other groups."""
     arriving = [member.node for member in group.learners if member.replica in group.promote]
     return not all(_is_running(node, cluster) for node in arriving)
 

@@ -376,7 +376,5 @@ def complete(wishes: Iterable[GroupSpec], seen: Seen) -> bool:
 
 
 def is_mismatch(error: RpcError) -> bool:
-    """Return whether a node rejected the call because its cluster ID or protocol version
-    differs.
-    """
+    """Return whether a call was rejected because the cluster ID or protocol version differs."""
     return isinstance(error, Refused) and "mismatch" in error.message

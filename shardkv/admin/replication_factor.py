@@ -152,9 +152,7 @@ def voter_counts(gids: Iterable[int], seen: Seen) -> dict[int, int] | None:
 def factors_before_change(
     change: MemberChange, group: ReplicaStatus, wishes: ReplicationFactors
 ) -> ReplicationFactors:
-    """Return factors under which self-healing will not restore the replicas that a change
-    removes.
-    """
+    """Return factors that keep self-healing from restoring the replicas a change removes."""
     members = {member.node for member in group.voters}
     members |= {member.node for member in group.learners if member.replica in group.promote}
     if change.arriving or not members & set(change.departing):

@@ -307,8 +307,7 @@ class UserAdmin:
         return {str(node): at.client for node, at in nodes.items()}
 
     async def _spread(self, version: int, nodes: Mapping[str, str]) -> tuple[str, ...]:
-        """Wait for all nodes to reach a table version, and return those that do not confirm in
-        time.
+        """Wait for all nodes to reach a table version, and return those that time out.
 
         The change may lock out the caller, in which case a rejection shows that a node has the new
         table. However, if any node reports the new version, a node that rejects the caller must be
@@ -331,9 +330,7 @@ class UserAdmin:
         is_final: Callable[[Said], bool],
         is_over: Callable[[Collection[Said]], bool],
     ) -> Answers:
-        """Poll each node until its response `is_final`, stopping when `is_over` holds or on
-        timeout.
-        """
+        """Poll each node until its response `is_final`, `is_over` holds, or time runs out."""
         loop = asyncio.get_running_loop()
         until = loop.time() + NODES_SECONDS
         answers: dict[str, Said] = {}

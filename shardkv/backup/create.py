@@ -189,9 +189,7 @@ class BackupCreator:
     async def _stand_still(
         self, view: View, seen: Seen, seconds: float
     ) -> dict[GroupId, LeaderState]:
-        """Pause cross-group transactions for `seconds` (0 resumes) and return each leader's
-        state.
-        """
+        """Pause cross-group transactions (0 seconds resumes) and return each leader's state."""
         asked = [self._stand(seen, gid, seconds) for gid in view.config.groups]
         return dict(zip(view.config.groups, await asyncio.gather(*asked), strict=True))
 

@@ -369,9 +369,7 @@ class Healer:
         return self.report()
 
     def report(self) -> HealthReport:
-        """Return the observations and plan, which are empty unless this node leads the
-        controller.
-        """
+        """Return the observations and plan, which are empty unless this healer is active."""
         watch, policy, seen = self._watch, self._policy, self._seen
         grace_ms = int(policy.grace_seconds * 1000)
         if watch is None or not self.leads:

@@ -543,9 +543,7 @@ class _Planner:
             )
 
     def _risk(self, nodes: Sequence[str]) -> tuple[str, list[str]] | None:
-        """Return the avoidable single point of failure of these nodes and the nodes in it, if
-        any.
-        """
+        """Return an avoidable single point of failure and the nodes in it, or None."""
         there = [self._place(node) for node in nodes]
         if not all(there) or not (
             lost := avoidable_failure_domain(there, self._farthest(len(there)))
@@ -695,9 +693,7 @@ class _Planner:
         return AddVoters(group.gid, group.leader, tuple(chosen), group.wished)
 
     def _is_lost(self, group: GroupView, member: MemberStatus) -> bool:
-        """Return whether a voter is lost: its node's grace period expired, or it has lost its
-        data.
-        """
+        """Return whether a voter has lost its data or its node's grace period has expired."""
         if member.replica in group.wiped:
             return group.wiped_seconds >= self._policy.orphan_seconds
         return self._is_gone(member.node)

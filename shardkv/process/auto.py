@@ -435,9 +435,7 @@ class _UninitializedNode:
             await transport.close()
 
     async def _may_join(self, cluster: bytes, statuses: Sequence[NodeStatus]) -> bool:
-        """Return whether this node's name is free, since peers would confuse two nodes that share
-        it.
-        """
+        """Return whether this node's name is free. Peers cannot tell duplicates apart."""
         settings = self._config
         where = find_duplicate(settings.node, settings.client, settings.seeds, statuses)
         if isinstance(where, Wait):

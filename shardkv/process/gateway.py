@@ -127,9 +127,7 @@ class ClusterStore:
         nodes = list(config.endpoints)
 
         async def ask(is_used: bool) -> Identity | None:
-            """Fetch the identity. The connection name tells `shardkv access who` if it is in
-            use.
-            """
+            """Fetch the identity. `shardkv access who` detects clients by the connection name."""
             nonlocal transport, name
             if name != (wanted := GATEWAY if is_used else sender):
                 await transport.close()

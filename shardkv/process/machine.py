@@ -28,9 +28,7 @@ PORTS_APART: Final = 10
 AGAIN_SECONDS: Final = 2.0
 """The delay before a node that exited is restarted."""
 FATAL_EXIT_STATUSES: Final = frozenset({2, 4})
-"""The exit statuses for invalid settings or data, which stop all nodes instead of restarting
-one.
-"""
+"""The exit statuses for invalid settings or data. They stop all nodes, with no restart."""
 STOP_SECONDS: Final = 15.0
 """How long nodes may take to stop before they are killed."""
 

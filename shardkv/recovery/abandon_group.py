@@ -228,8 +228,7 @@ class Abandoner(Survivors):
         gid: int,
         others: Mapping[GroupId, ReplicaStatus],
     ) -> GroupId | None:
-        """Return a leaderless group that may hold a shard that no later owner has received, or
-        None.
+        """Return a leaderless group that may still hold the only copy of a shard, or None.
 
         Groups that have left are included, since they may still hold shards.
         """

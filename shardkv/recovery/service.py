@@ -257,9 +257,7 @@ class RecoveryService:
         return Retired()
 
     async def _succeeded_at(self, to: Address, replica: Replica) -> bool:
-        """Return whether a node reports a replica of a group that supersedes this replica's
-        group.
-        """
+        """Return whether a node reports a replica that supersedes this one."""
         assert self._transport is not None, "serve() must be called first"
         question = AskLeft(replica.gid)
         left = await ask(

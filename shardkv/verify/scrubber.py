@@ -129,9 +129,7 @@ class Scrubber:
             await asyncio.sleep(min(max(next_due - loop.time(), PAUSE_SECONDS_MIN), 60.0))
 
     async def _look_again(self, led: Mapping[GroupId, Replica]) -> None:
-        """Recheck the known differences, which are repaired long before their next regular
-        check.
-        """
+        """Recheck the known differences, so that repairs are noticed before the next round."""
         for gid, shard in list(self._differences):
             if shard != ALL and shard not in self._parts(gid):
                 self._differences.pop((gid, shard), None)  # The shard has moved to another group.
