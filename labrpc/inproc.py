@@ -42,7 +42,7 @@ class InprocTransport:
         cancelled = 0 if caller is None else caller.cancelling()
         try:
             async with asyncio.timeout(timeout):
-                # the handler continues if the caller stops waiting
+                # The handler continues if the caller stops waiting.
                 return await asyncio.shield(task)
         except TimeoutError:
             raise Unknown(f"no response to {method} within {timeout:g} s") from None

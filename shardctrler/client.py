@@ -423,8 +423,7 @@ class ControllerClient:
     async def _open_session(self, deadline: float) -> int:
         """Open a session and return its number.
 
-        If the reply is lost, the session expires
-        unused.
+        If the reply is lost, the session expires unused.
         """
         try:
             payload = await self._ask(CHANGE, encode_command(OpenSession()), deadline)
@@ -509,7 +508,7 @@ class ControllerClient:
             if method == ACCESS and refused.code == "UNIMPLEMENTED":
                 return Reply(Status.OK)  # no user table can exist while an older node is present
             if refused.code == "INVALID_ARGUMENT":
-                # an earlier replica may have applied it
+                # A replica that received an earlier attempt may have supported and applied it.
                 if attempts.may_be_done and method == CHANGE:
                     raise OutcomeUnknown(
                         f"an earlier attempt got no response, and the retry failed: {refused}"

@@ -24,8 +24,9 @@ from shardctrler.commands import Adopt
 from shardctrler.types import RETIRED, Directory, GroupRecord, View
 
 _EVERY: Final = GroupId(2**32)
-"""The gid of the record with the default for all groups. The override for group `gid` is at `_EVERY
-+ 1 + gid`, starting with the controller's.
+"""The gid of the record with the default for all groups.
+
+The override for group `gid` is at `_EVERY + 1 + gid`, starting with the controller's.
 """
 NOTE: Final = GroupId(2**34)
 """The gid of the recovery marker (`recovery_marker.py`), above all replication factor records."""

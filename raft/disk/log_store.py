@@ -261,7 +261,7 @@ class LogStore:
         The disk stays open, and must be closed by its owner.
         """
         while self._outstanding:
-            # A cancelled save's future is already done, so wait for its sync instead.
+            # A canceled save's future is already done, so wait for its sync instead.
             ends = [s if done.cancelled() else done for done, s in self._outstanding.items()]
             await asyncio.gather(*map(asyncio.shield, ends))
             # Callbacks remove finished saves from `_outstanding`. Since Python 3.12, `gather` does
@@ -326,9 +326,8 @@ class LogStore:
             (group_key(START, gid), encode_start(gid, first)),
             (group_key(TAIL, gid), encode_tail(gid, group.tail)),
         ]
-        if (
-            gid in self._dropped_ranges
-        ):  # delete old entries now, or they would mix with the new ones
+        if gid in self._dropped_ranges:
+            # Delete the old entries in this batch, or they would mix with the new ones.
             rows += self._swept(gid, None)
         return self._sync(group, rows, state)
 
@@ -399,7 +398,7 @@ class LogStore:
         group = self._groups[gid]
         old = group.record
         # An in-flight save would record its vote in the promise under the new ID before that ID is
-        # durable. `shield` keeps a cancelled caller from cancelling other replicas' saves.
+        # durable. `shield` keeps a canceled caller from canceling other replicas' saves.
         saves = [asyncio.shield(save) for save in self._outstanding.values()]
         await asyncio.gather(*saves, return_exceptions=True)
         assert group.loaded and self._groups[gid] is group, (

@@ -1,11 +1,12 @@
 """The promise file: an independent record that detects lost writes in the log database.
 
-LevelDB opens a database with a truncated or deleted WAL without an error, even with paranoid
-checks. Each node therefore keeps a record outside LevelDB, the *promise*, in two slots that are
-overwritten alternately. It contains the node's identity, each replica's term and vote, and the log
-database's *write number*, a counter that increases with every synced batch. A log index would not
-work, because truncation legitimately lowers it. If the log database is behind the promise, it has
-lost state that the node may have acknowledged to others, and the node refuses to start.
+LevelDB has been observed to open a database with a truncated or deleted WAL without an error, even
+with paranoid checks. Each node therefore keeps a record outside LevelDB, the *promise*, in two
+slots that are overwritten alternately. It contains the node's identity, each replica's term and
+vote, and the log database's *write number*, a counter that increases with every synced batch. A log
+index would not work, because truncation legitimately lowers it. If the log database is behind the
+promise, it has lost state that the node may have acknowledged to others, and the node refuses to
+start.
 
 Three rules ensure that a healthy node always passes this check:
 
@@ -277,5 +278,5 @@ class PromiseWriter:
 
 
 def _resolve(done: "asyncio.Future[None]") -> None:
-    if not done.done():  # the waiter may have been cancelled
+    if not done.done():  # the waiter may have been canceled
         done.set_result(None)

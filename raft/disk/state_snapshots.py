@@ -15,7 +15,7 @@ from raft.ports import Disk, DiskSnapshot, Reader
 from raft.types import GroupId, SnapshotMeta
 
 CHUNK_FORMAT: Final = 1
-# checksum of the rest, format, final, index, term, preceding rows
+# Chunk header: checksum of the rest, format, final flag, index, term, number of preceding rows.
 _CHUNK: Final = Struct(">IBBQQQ")
 _CHUNK_END: Final = Struct(">Q16s")  # final chunk only: count and digest of all rows
 _DIGEST_BYTES: Final = 16

@@ -43,7 +43,7 @@ class Worker:
 
 def settle(future: "asyncio.Future[None]", error: BaseException | None) -> None:
     """Resolve `future` with a job's outcome. This is typically called from a `Done` callback."""
-    if future.done():  # the waiter may have been cancelled
+    if future.done():  # the waiter may have been canceled
         return
     if error is None:
         future.set_result(None)

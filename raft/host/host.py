@@ -237,7 +237,7 @@ class Host:
         self._dropping[gid] = None
         dropped = self._log_store.drop_replica(gid)
         dropped.add_done_callback(partial(self._dropped, gid))
-        await asyncio.shield(dropped)  # cancelling the caller must not cancel the drop
+        await asyncio.shield(dropped)  # canceling the caller must not cancel the drop
 
     def _dropped(self, gid: GroupId, dropped: "asyncio.Future[None]") -> None:
         """Start deleting a replica's data, now that the drop is durable.

@@ -126,7 +126,7 @@ class ReadBarriers:
         waiting: list[tuple[Index, Reads]] = []
         for index, futures in self.ready:
             if index > applied:
-                if not all(future.done() for future in futures):  # otherwise all were cancelled
+                if not all(future.done() for future in futures):  # otherwise all were canceled
                     waiting.append((index, futures))
                 continue
             for future in futures:

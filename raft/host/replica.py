@@ -80,7 +80,8 @@ SILENT_TIMEOUTS: Final = 3
 """Number of election timeouts without a message after which the leader is considered lost."""
 APPLY_BEHIND_MAX: Final = 64
 """A follower that lags by this many entries applies them even while a save is in flight. An entry
-holds at least one iteration of the leader's event loop, so under load this is at most 0.1 s.
+batches the commands that arrived in one iteration of the leader's event loop, so under load this
+lag is at most 0.1 s.
 """
 LAST_SLICES_MAX: Final = 16
 """Maximum number of batches (about 3,000 writes in total) applied synchronously when leadership is

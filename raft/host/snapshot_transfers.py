@@ -52,7 +52,7 @@ class SnapshotTransfers:
         post: Sends a chunk or a reply, and schedules a turn for the replica.
         wake: Schedules a turn for the replica.
         guarded: Runs a function, and stops the replica if it raises.
-        spawn: Starts a task that is cancelled when the replica stops.
+        spawn: Starts a task that is canceled when the replica stops.
     """
 
     __slots__ = (

@@ -367,7 +367,7 @@ class HintedWriteQueue:
         return await self._keep_unanswered(key, held)
 
     async def _keep_unanswered(self, key: bytes, held: KeyHints) -> HintedReply:
-        """Like `_keep`, but also mark the group as unresponsive until a delivery succeeds."""
+        """Like `_keep`, but also mark the group as unresponsive until it responds again."""
         self._expect_room(key, held)  # only the delivery of a queued write clears the mark
         self._silent[self._routing(key)] = None
         return await self._keep(key, held)

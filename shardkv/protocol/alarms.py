@@ -12,7 +12,7 @@ TROUBLES: Final = "admin.troubles"
 class Alarms(NamedTuple):
     """Alarms about divergent replicas and about other processes that use this node's name.
 
-    See `verify/scrubber.py` and `duplicate_nodes.py`.
+    See `verify/scrubber.py` and `node/duplicate_nodes.py`.
     """
 
     found: tuple[str, ...]

@@ -529,9 +529,9 @@ class OpenSession(NamedTuple):
 
 
 class OpenSessionFor(NamedTuple):
-    """Like `OpenSession`, but no other limited user may use the session.
+    """Like `OpenSession`, but no other restricted user may use the session.
 
-    The leader logs this in place of a limited user's `OpenSession`; clients never send it. See
+    The leader logs this in place of a restricted user's `OpenSession`; clients never send it. See
     `server/session_owners.py`.
     """
 

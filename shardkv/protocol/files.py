@@ -3,7 +3,7 @@
     the file's own key     its *head*: the file's size and the location of its data
     HIDDEN c/ID/NUMBER     a *chunk*: up to 512 KiB of data and a checksum (the *seal*)
     HIDDEN f/ID            its *record*: the file's key and the number of chunks
-    HIDDEN n/NAME          a *note*: the content written by a request with an idempotency key
+    HIDDEN n/NAME          a *note*: identifies the content written under an idempotency key
 
 `ID` is 128 random bits in hexadecimal, generated each time a file is written. Chunks are therefore
 immutable, and their keys spread them over all shards. `shardkv/client/recipes/files.py` describes

@@ -425,7 +425,7 @@ def _record_refusal(asker: RestrictedCaller, server: GroupServer, put: Mutation)
     row = server.machine.get(server.replica.store.reader, put.shard, put.key)
     if isinstance(row, Answer):
         return server.machine.pointing(row, put.shard)
-    # another user's record could reach that version before this put is applied
+    # Another user's record could reach the requested version before this put is applied.
     if row.version < put.if_version:
         return Answer(Code.VERSION_MISMATCH, (row.version,))
     if not may_write_file(asker.reach, row.value or b""):

@@ -1,7 +1,7 @@
 """The change feed: how a group's leader delivers change events to watches.
 
-The leader tracks *which* keys changed most recently and at which log index, up to 10,000 keys or 2
-MiB (`RecentChanges`). Nothing is logged or written to disk, and no state is kept per watcher.
+The leader tracks *which* keys changed most recently and at which log index, up to 10,000 keys or
+2 MiB (`RecentChanges`). Nothing is logged or written to disk, and no state is kept per watcher.
 Tracking starts with the first request and stops a minute after the last one, so an unwatched group
 pays only one flag check per applied batch.
 
@@ -432,7 +432,7 @@ class ChangeFeed:
             value, version = decode_row(row_key, data)
             assert value is not None, "a stored row always has a value"
             fits = len(value) <= room
-            # omit all later values too, to preserve the order
+            # Once a value is omitted, omit all later ones too, to preserve the order.
             room = room - len(value) if fits else -1
             yield Listed(key, version, value if fits else None)
 

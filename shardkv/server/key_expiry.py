@@ -259,7 +259,7 @@ class KeyExpirer:
             lives = self._machine.lifetimes(shard)
             if lives is not None and lives.is_timed:
                 passed = self._wall() - lives.wall if self._wall is not None and lives.wall else 0
-                # allow for rounding in both readings
+                # Subtract 1 ms, because both wall clock readings are rounded.
                 times[shard] = lives.time + max(passed - 1, 0)
         return times
 

@@ -91,7 +91,7 @@ class ReplicaReads:
         return None
 
     def _unconfirmed(self, stale: bool, age_ms_max: int) -> Refusal | None:
-        # it may have stopped in the middle of an entry
+        # A stopped replica may have applied only part of an entry.
         if self._server.rsm.stopped_because is not None:
             return Refusal(ReadFailureReason.UNCONFIRMED)
         if not stale:
@@ -182,7 +182,7 @@ def _page(
     found = machine.spans(shards, [start.after for start in frame.starts], frame.prefix)
     for (shard, _, mark), span in zip(frame.starts, found, strict=True):
         part: ShardPage | Answer | Refusal = _REPLY_FULL
-        # checked first, since an unserved shard covers no token either
+        # Check ownership first, because a shard that is not served covers no token either.
         if isinstance(span, Answer):
             part = machine.pointing(span, shard)
         elif mark.epoch and not reads.covers(shard, mark):

@@ -137,7 +137,7 @@ class LeaderExpiryState:
             return commands
         passed = now - self._told.setdefault(shard, now)
         if passed >= PASS_SECONDS or (life.names and machine.has_old_names(rows, shard, life.age)):
-            # count each interval at most once, even if the proposal is lost
+            # Count each interval at most once, even if the proposal is lost.
             self._told[shard] = now
             commands.append(PassTime(shard, _passed_ms(passed)))
         return commands

@@ -19,8 +19,8 @@ removes the key's version.
 
 Every key with a TTL eventually expires, and none expires early:
 
-1. *Expiry is deterministic.* A key is deleted only by an `Expire` command in the log, identically
-   on every replica. Reads never consult a clock.
+1. *Expiry is deterministic.* A key expires only through an `Expire` command in the log,
+   identically on every replica. Reads never consult a clock.
 2. *No key expires early.* `Expire` reads both the TTL entry and the data row. It deletes the key
    only if the entry names the row's version and is due according to the time recorded in the log.
    `server/key_expiry.py` explains why that time never runs ahead.
