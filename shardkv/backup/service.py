@@ -121,7 +121,7 @@ class BackupService:
             async with asyncio.timeout(BARRIER_SECONDS):
                 stood = await self._groups.stand_still(gid, question.ms / 1000)
         except (RaftError, TimeoutError) as error:
-            raise Refused("UNAVAILABLE", f"group {gid}: {error or 'timed out'}") from None
+            raise Refused("UNAVAILABLE", f"group {gid}: {str(error) or 'timed out'}") from None
         if stood is None:
             raise Refused("UNAVAILABLE", f"this node is not the leader of group {gid}")
         return stood
@@ -144,7 +144,7 @@ class BackupService:
             async with asyncio.timeout(BARRIER_SECONDS):
                 await self._groups.read_barrier(gid)
         except (RaftError, TimeoutError) as error:
-            raise Refused("UNAVAILABLE", f"group {gid}: {error or 'timed out'}") from None
+            raise Refused("UNAVAILABLE", f"group {gid}: {str(error) or 'timed out'}") from None
         if self._host.replicas.get(gid) is not replica or replica.stopped_because is not None:
             raise Refused("UNAVAILABLE", f"the replica of group {gid} has stopped")
         # Nothing is awaited from here on, so all fields of the reply describe the same instant.

@@ -487,7 +487,7 @@ class Feed:
                 raise denied from None
             if isinstance(error, Refused) and error.code == "INVALID_ARGUMENT":
                 raise InvalidArgument(error.message) from None
-            self._route.trouble = f"{to}: {error or 'request timed out'}"
+            self._route.trouble = f"{to}: {str(error) or 'request timed out'}"
             if isinstance(error, Refused) and error.code == "UNIMPLEMENTED":
                 self._route.trouble = f"{to} runs a version that does not support watches"
             await self._in_vain(view, gid, shards, to, members)
