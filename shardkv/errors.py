@@ -425,7 +425,7 @@ class DiskFull(ShardKVError):
             text = (
                 f"not enough free disk space on the leader of group {group} or on a majority "
                 "of its voters (below free_percent_min): nothing was written; free some "
-                "space, delete keys or add a node (`shardkv ctl explain` lists the disks)"
+                "space, delete keys or add a node (`shardkv status` lists the full disks)"
             )
         super().__init__(text)
         self.shard, self.group = shard, group

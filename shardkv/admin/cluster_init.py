@@ -212,8 +212,8 @@ def check_hinted_handoff(plan: ClusterOptions, found: ClusterFile) -> None:
         if set(text.split(",") if isinstance(text, str) else text) != set(plan.keep_writes):
             raise ConfigError(
                 f"--hinted-handoff-prefixes applies only to a new cluster, and {file} has a "
-                "different value; set hinted_handoff_prefixes in that file and in the files "
-                "of the other nodes"
+                "different value; change keep_writes (hinted_handoff_prefixes) in that file and "
+                "in the files of the other nodes"
             )
 
 

@@ -243,7 +243,7 @@ def _no_target(
         elif node in cluster.full:
             reasons.append(f"the disk of {node} is full")
         else:
-            reasons.append(f"{node} needs `shardkv ctl retire {gid} {node}`")
+            reasons.append(f"{node} needs `shardkv ctl retire {gid} {node} --cluster ID`")
     why = ", ".join(reasons) or "every other node already holds one"
     idle = [n for n in others if n not in nodes and cluster.states[n] is not NodeState.ACTIVE]
     uncordon = f"run `shardkv ctl uncordon {idle[0]}`, " if idle else ""

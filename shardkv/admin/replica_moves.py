@@ -122,7 +122,8 @@ def next_step(change: MemberChange, seen: Seen, avoid: Collection[str] = ()) -> 
     if former := [node for node in missing if _holds_former(node, group, seen)]:
         return Refuse(
             f"{former[0]} holds a stopped replica of a superseded group {change.gid}; run "
-            f"`shardkv ctl retire {change.gid} {former[0]}` to delete the replica and its data"
+            f"`shardkv ctl retire {change.gid} {former[0]} --cluster ID` to delete the replica "
+            "and its data"
         )
     if waits := [reason for node in missing if (reason := _not_ready(node, group, seen))]:
         return Wait("; ".join(waits))

@@ -396,7 +396,7 @@ class Explainer:
             if replica.superseded:
                 lines.append(
                     f"the node still has a replica of the former group {replica.gid}; to "
-                    f"delete it, run: shardkv ctl retire {replica.gid} {status.node}"
+                    f"delete it, run: shardkv ctl retire {replica.gid} {status.node} --cluster ID"
                 )
             elif replica.stopped:
                 lines.append(f"its replica of group {replica.gid} stopped: {replica.stopped}")

@@ -178,7 +178,9 @@ async def copy_stream_in(
 async def copy_out(
     source: "FileReader", to: str | Path, moved: Callable[[int], None] = lambda _: None
 ) -> None:
-    """Download an open file to a path with `outputs.writing`. Errors from the store are propagated.
+    """Download an open file to a path with `output_files.writing`.
+
+    Errors from the store are propagated.
 
     Args:
         moved: Called with the size of each chunk.

@@ -1,7 +1,7 @@
 """The self-healing control loop, which runs on the leader of the controller group.
 
 Every node runs a `Healer`, but all except one only check once a second whether they lead group 0.
-The leader polls every registered node for a heartbeat (`protocol/health.py` explains the cost),
+The leader polls every registered node for a heartbeat (`protocol/admin.py` explains the cost),
 builds a `ClusterView` from the responses and calls `planner.plan`. It executes at most one step per
 poll.
 

@@ -515,7 +515,7 @@ class _Planner:
         if not group.leader:
             self._why.append(
                 f"{name} has no leader: if it has lost its quorum, self-healing cannot repair "
-                "it. Run `shardkv ctl recover plan` to see which replicas survive"
+                f"it. Run `shardkv ctl recover plan {group.gid}` to see which replicas survive"
             )
         elif not group.changing:
             voters = {member.node for member in group.voters}

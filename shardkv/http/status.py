@@ -28,7 +28,7 @@ def health_document(
     deserted = [f"group {one.gid} has no leader" for one in leaderless_replicas(status, well)]
     former = [
         f"this node still has a replica of the former group {replica.gid}; delete it with "
-        f"`shardkv ctl retire {replica.gid} {status.node}`"
+        f"`shardkv ctl retire {replica.gid} {status.node} --cluster ID`"
         for replica in status.replicas
         if replica.superseded
     ]

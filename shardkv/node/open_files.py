@@ -54,8 +54,8 @@ def raise_open_file_limit() -> int:
 def connection_limits(files: int, *, tls: bool) -> ConnectionLimits:
     """Divide the available file descriptors among the ports.
 
-    Each client or peer uses two: a gRPC connection and a direct connection. With TLS, a third is
-    allowed for connections that are still in their handshake.
+    Each client or peer uses two: a gRPC connection and a direct connection. With TLS, one more
+    descriptor is allowed for a connection that is still in its handshake.
     """
     each = 3 if tls else 2
     left = files - min(files // 5, TABLES_MAX) - OTHER_FILES

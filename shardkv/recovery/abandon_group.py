@@ -212,7 +212,7 @@ class Abandoner(Survivors):
             raise Unavailable(
                 f"group {silent} has no leader, so it is unknown which shards it holds. If it "
                 "has also lost its quorum, recover it first; if all its replicas are lost "
-                f"too, run `shardkv ctl abandon {gid} --lost-too {silent}`"
+                f"too, run `shardkv ctl abandon {gid} --lost-too {silent} --cluster ID`"
             )
         oldest = min((status.config_number for status in others.values()), default=0)
         history = [

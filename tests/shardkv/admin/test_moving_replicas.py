@@ -195,7 +195,7 @@ def test_what_a_former_group_left_is_not_waited_for() -> None:
 
     step = next_step(REPLACE, looks)
 
-    assert isinstance(step, Refuse) and "`shardkv ctl retire 1 n7`" in step.reason
+    assert isinstance(step, Refuse) and "`shardkv ctl retire 1 n7 --cluster ID`" in step.reason
 
 
 def test_a_replica_that_stopped_or_lost_what_it_promised_is_not_alive() -> None:

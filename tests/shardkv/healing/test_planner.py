@@ -45,7 +45,7 @@ def four(silent: float, *groups: GroupView) -> ClusterView:
 OVERLOADED = "the event loop of n1 is 90% busy, and that of {} only 10%"
 LEADERLESS_7 = (
     "group 7 has no leader: if it has lost its quorum, self-healing cannot repair it. "
-    "Run `shardkv ctl recover plan` to see which replicas survive"
+    "Run `shardkv ctl recover plan 7` to see which replicas survive"
 )
 
 
