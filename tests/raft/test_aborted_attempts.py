@@ -1,8 +1,8 @@
-"""What is left of an attempt that was given up does not disturb the next one.
+"""Tests that stale messages from an aborted attempt do not disturb the next attempt.
 
-Each story is played twice. The second time old messages of every kind, of all that was tried
-before, come again all the while. A newer attempt must end as it does without them: with no further
-snapshot, no further campaign, and hardly an entry sent twice.
+Each scenario runs twice. The second run continuously replays old messages of every type from all
+earlier attempts. The newer attempt must have the same outcome, with no extra snapshot, no extra
+election and almost no retransmitted entries.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""A replica gives out its state at one entry of the log, whatever is applied around it."""
+"""Tests for capturing a replica's state at an exact log index while entries are being applied."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Work that nobody awaits fails aloud."""
+"""Tests that failures of background tasks are reported."""
 
 import asyncio
 

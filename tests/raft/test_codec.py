@@ -1,4 +1,4 @@
-"""Messages, members and metas: there and back, and whatever else a peer or a disk may send."""
+"""Tests for encoding Raft messages, memberships and metadata: round trips and malformed input."""
 
 from typing import Any
 

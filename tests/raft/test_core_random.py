@@ -1,6 +1,6 @@
-"""Random schedules against the pure core: loss, repeats, reordering, crashes, partitions.
+"""Randomized tests of the Raft core under loss, duplication, reordering, crashes and partitions.
 
-A failure prints its seed in the test's id: `pytest tests/raft/test_core_random.py -k "seed7"`.
+The seed is part of the test ID. Replay it with `pytest tests/raft/test_core_random.py -k "seed7"`.
 """
 
 from dataclasses import fields

@@ -1,4 +1,4 @@
-"""What leaves a turn of the loop: few frames, the urgent first, the unhurried with company."""
+"""Tests for batching outgoing messages into frames: urgent ones first, others piggybacked."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""What the logs of one node keep in memory: a test for each claim of `raft/core/entry_cache.py`."""
+"""Tests for the entry cache that a node's logs share (`raft/core/entry_cache.py`)."""
 
 from collections.abc import Sequence
 from random import Random

@@ -1,4 +1,4 @@
-"""Early elections after a leader's process dies, and false alarms that must not cause one."""
+"""Tests for early elections after a leader's process dies, and for ignoring false alarms."""
 
 import asyncio
 from collections.abc import Iterable

@@ -1,7 +1,7 @@
-"""Each scenario of `test_field_bugs_*.py` can fail: its safeguard is broken, and it must notice.
+"""Mutation tests that verify that each scenario in `test_field_bugs_*.py` can fail.
 
-A table: the scenario, and what is taken away from this code, from outside. What the field's bug was
-made of is taken away where this code has the same part.
+A table pairs each scenario with a safeguard to patch out. Where this code has an equivalent of the
+component that caused the original bug, the patch targets that component.
 """
 
 import inspect

@@ -1,10 +1,10 @@
-"""The fuzzy suite of hashicorp/raft (`fuzzy/*_test.go`), played on this Raft from seeds.
+"""Seeded ports of the fuzzy test suite of hashicorp/raft (`fuzzy/*_test.go`).
 
-Its four themes: partitions around the leader, votes that one node sends slowly, votes that it hears
-slowly, members that come and go. At the end its tests compare the logs and the state machines of
-all nodes; so do these, and every invariant holds at every step besides. The suite was there for
-years, and hashicorp/raft#695 to #697 were not found by it: so each theme also has clients, repeats
-and crashes here.
+The suite has four themes: partitions around the leader, a node that sends votes slowly, a node that
+receives votes slowly, and membership changes. Like the originals, these tests finish by comparing
+the logs and state machines of all nodes. They also check every invariant at every step. The
+original suite ran for years without finding hashicorp/raft#695 to #697, so each theme here adds
+clients, duplicated messages and crashes.
 """
 
 import pytest

@@ -1,7 +1,7 @@
-"""Changes of members that went wrong in the field: one named test a bug.
+"""Tests based on membership change bugs in other Raft implementations.
 
-Each tells what happened there and plays it here, with disks, elections and a network; the cluster
-checks the invariants of Raft at each step (`tests/support/raft_sim.py`).
+Each test describes the bug and reproduces its scenario with simulated disks, elections and a
+network. The cluster checks Raft's invariants at every step (`tests/support/raft_sim.py`).
 """
 
 from collections.abc import Callable

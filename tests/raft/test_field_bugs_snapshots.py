@@ -1,8 +1,8 @@
-"""Snapshots and compaction that went wrong in the field: one named test a bug.
+"""Tests based on snapshot and compaction bugs in other Raft implementations.
 
-Real hosts on the simulated network and disk; `world.oracle` checks the invariants at every step.
-Each docstring says where the bug was and what happened there. `test_field_bugs_can_fail.py` breaks
-this code for each test, and the test must notice.
+Real hosts run on the simulated network and disk, and `world.oracle` checks the invariants at every
+step. Each test's docstring cites the bug and describes it. `test_field_bugs_can_fail.py` verifies
+that each test fails without the corresponding safeguard.
 """
 
 import asyncio

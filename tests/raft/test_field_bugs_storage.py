@@ -1,7 +1,7 @@
-"""State machines and disks that went apart in the field: one named test a bug.
+"""Tests based on bugs in other systems that left the state machine and the disk inconsistent.
 
-Each docstring says where the bug was and what happened there. `test_field_bugs_can_fail.py` breaks
-this code for each test, and the test must notice.
+Each test's docstring cites the bug and describes it. `test_field_bugs_can_fail.py` verifies that
+each test fails without the corresponding safeguard.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Leadership transfers that went wrong in the field: one named test a bug."""
+"""Tests based on leadership transfer bugs in other Raft implementations."""
 
 from contextlib import suppress
 

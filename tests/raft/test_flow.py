@@ -1,6 +1,6 @@
-"""How a leader sends: probe, stream, window; and bounds of bytes everywhere.
+"""Tests for the leader's flow control: probing, streaming, the in-flight window and byte limits.
 
-Every entry travels once to each follower while nothing is lost, and a lost one is found out.
+Without message loss, each entry is sent to each follower once. A lost entry must be detected.
 """
 
 from dataclasses import replace

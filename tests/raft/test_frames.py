@@ -1,4 +1,6 @@
-"""What travels between nodes: whole, of this cluster, or counted and dropped."""
+"""Tests for frames between nodes. Corrupt frames and those of other clusters are counted and
+dropped.
+"""
 
 from zlib import crc32
 

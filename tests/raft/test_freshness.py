@@ -1,4 +1,4 @@
-"""How old a replica's state may be: one test for each claim of `raft/host/staleness.py`."""
+"""Tests for tracking the staleness of a replica's state (`raft/host/staleness.py`)."""
 
 from math import inf
 

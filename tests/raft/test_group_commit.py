@@ -1,4 +1,4 @@
-"""Group commit in virtual time, where CPU time is free, as if every process had its own machine."""
+"""Tests for group commit in virtual time, where processes do not compete for the CPU."""
 
 import asyncio
 from random import Random

@@ -1,4 +1,4 @@
-"""The driver on a simulated drive and network: births, crashes, snapshots, reads."""
+"""Tests for the Raft host on a simulated disk and network: bootstrap, crashes, snapshots, reads."""
 
 import asyncio
 from dataclasses import replace

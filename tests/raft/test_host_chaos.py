@@ -1,10 +1,10 @@
-"""Seeded schedules of every fault on real hosts: nothing that was promised breaks.
+"""Seeded tests that real Raft hosts keep their guarantees under every kind of fault.
 
-A failure names its seed; this replays it:
+A failure reports its seed. To replay it:
 
     CHAOS_FIRST=4711 CHAOS_SEEDS=1 python -m pytest tests/raft/test_host_chaos.py -k no_schedule
 
-`CHAOS_SEEDS` says how many seeds to run, from `CHAOS_FIRST` on.
+`CHAOS_SEEDS` is the number of seeds to run, starting at `CHAOS_FIRST`.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Moments that random schedules seldom hit: between two lines of an installation, of a birth."""
+"""Tests for races in snapshot installation and bootstrap that random schedules rarely hit."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence

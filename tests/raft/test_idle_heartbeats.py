@@ -1,5 +1,7 @@
-"""Heartbeats of a group that nothing happens to take a short way, which must change nothing: here
-each is compared with the long way of `timeout`, `step` and `ready`."""
+"""Tests that the fast path for an idle group's heartbeats matches the general path.
+
+The general path goes through `timeout`, `step` and `ready`.
+"""
 
 from collections.abc import Callable
 from inspect import isfunction

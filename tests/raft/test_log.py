@@ -1,4 +1,4 @@
-"""The log of one replica: terms, memberships, durability, memory."""
+"""Tests for a replica's Raft log: terms, memberships, durability and memory usage."""
 
 import pytest
 from hypothesis import given

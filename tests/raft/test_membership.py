@@ -1,4 +1,4 @@
-"""Changes of members as pure steps: what is asked, what follows, what is refused."""
+"""Tests for the pure membership change logic: requests, resulting steps and rejections."""
 
 import pytest
 from hypothesis import given

@@ -1,8 +1,8 @@
-"""One test for each claim of the Raft paper that the core carries: terms, elections, the log.
+"""Tests for the Raft paper's rules on terms, elections and the log, with one test per rule.
 
-Reference: Raft (extended version), sections 5.1 to 5.4 and figure 2; the dissertation where named.
-Its siblings: `test_paper_elections.py` (PreVote, CheckQuorum), `test_paper_members.py`,
-`test_paper_reads.py`, `test_paper_snapshots.py`, `test_paper_transfer.py`.
+Reference: Raft (extended version), sections 5.1 to 5.4 and figure 2, and the dissertation where
+cited. See also `test_paper_elections.py` (PreVote, CheckQuorum), `test_paper_members.py`,
+`test_paper_reads.py`, `test_paper_snapshots.py` and `test_paper_transfer.py`.
 """
 
 from dataclasses import replace

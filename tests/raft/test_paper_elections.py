@@ -1,7 +1,7 @@
-"""PreVote, CheckQuorum and the refusal of votes: one test for each claim.
+"""Tests for PreVote, CheckQuorum and vote rejection, with one test per rule.
 
-Reference: dissertation, sections 4.2.3 (disruptive servers), 6.2 (a leader steps down) and 9.6
-(PreVote); etcd-io/raft for how the three work together.
+Reference: dissertation, sections 4.2.3 (disruptive servers), 6.2 (leader step-down) and 9.6
+(PreVote), and etcd-io/raft for how the three interact.
 """
 
 import pytest

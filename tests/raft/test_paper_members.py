@@ -1,7 +1,7 @@
-"""Changes of members at work in the core: one test for each claim.
+"""Tests for membership changes in the Raft core, with one test per rule.
 
-Reference: Raft (extended), section 6; dissertation, chapter 4; the bug that Ongaro announced on
-raft-dev in July 2015 ("bug in single-server membership changes") and its three cases.
+Reference: Raft (extended version), section 6; dissertation, chapter 4; and the three cases of the
+bug that Ongaro announced on raft-dev in July 2015 ("bug in single-server membership changes").
 """
 
 import pytest

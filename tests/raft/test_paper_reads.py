@@ -1,4 +1,4 @@
-"""ReadIndex: one test for each claim. Reference: dissertation, section 6.4."""
+"""Tests for the rules of ReadIndex. Reference: dissertation, section 6.4."""
 
 from dataclasses import replace
 

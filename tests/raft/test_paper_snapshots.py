@@ -1,4 +1,4 @@
-"""Snapshots and compaction: one test for each claim. Reference: Raft (extended), section 7."""
+"""Tests for the rules of snapshots and compaction. Reference: Raft (extended), section 7."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Handing the leadership over: one test for each claim. Reference: dissertation, section 3.10."""
+"""Tests for the rules of leadership transfer. Reference: dissertation, section 3.10."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The only place where voters are counted, against definitions rather than examples."""
+"""Tests that check the quorum calculations, which count all votes, against their definitions."""
 
 from itertools import combinations, product
 

@@ -1,4 +1,4 @@
-"""The replicated state machine against a replica whose log the test writes itself."""
+"""Tests for the replicated state machine, using a fake replica whose log the test controls."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence

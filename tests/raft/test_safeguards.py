@@ -1,8 +1,8 @@
-"""Each safeguard is broken, one at a time and from outside; something must notice, and soon.
+"""Mutation tests that patch out one Raft safeguard at a time and expect prompt detection.
 
-A table: the scorecard's id, what is broken, which faults the runs use, and which invariants may be
-the ones to catch it. `silent` means that an assertion in the code itself stopped the replica,
-`start` that a healthy node was refused; other names are invariants (`tests/support/oracle.py`).
+Each table row lists the scorecard ID, the mutation, the faults to inject and the checks that may
+detect it. `silent` means that an internal assertion stopped the replica, and `start` means that a
+healthy node refused to start. The other names are invariants (`tests/support/oracle.py`).
 """
 
 import asyncio

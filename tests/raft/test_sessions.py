@@ -1,4 +1,4 @@
-"""Session tables: the rules one by one, then random histories against a model."""
+"""Tests for session tables: each rule individually, and random histories against a model."""
 
 import pytest
 from hypothesis import settings

@@ -1,8 +1,9 @@
-"""A leadership that begins and ends between two turns of its host, with commands in between.
+"""Tests for a leadership that starts and ends between two processing rounds of the host.
 
-A busy node: in one pass of its loop the vote that made it the leader is taken, what clients sent is
-proposed, and a frame of the next term's leader is taken. No turn sees that it led, so nobody is
-told that the leadership is lost, and what was placed waits for its indexes to be applied.
+In a single event loop iteration, a busy node receives the vote that elects it, proposes client
+commands, and receives a frame from the next term's leader. The host never observes the replica as
+leader, so it reports no loss of leadership, and the proposed commands wait until their indexes are
+applied.
 """
 
 import asyncio

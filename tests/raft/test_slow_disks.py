@@ -1,4 +1,4 @@
-"""A group whose disks are slow, or stand still: it has leaders all the same, and forgets nobody."""
+"""Tests that a group with slow or stalled disks still elects leaders and serves every member."""
 
 import asyncio
 from contextlib import suppress

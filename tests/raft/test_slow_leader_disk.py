@@ -1,6 +1,7 @@
-"""A leader whose own disk is the slow one gives the leadership up, and only then.
+"""Tests that a leader gives up leadership when its own disk is the slow one, and only then.
 
-Reference: dissertation, section 10.2.1 (a leader may commit what its own disk does not have yet).
+Reference: dissertation, section 10.2.1 (a leader may commit an entry before writing it to its own
+disk).
 """
 
 from collections.abc import Iterable

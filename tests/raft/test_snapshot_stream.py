@@ -1,4 +1,4 @@
-"""A snapshot's way over a network that loses, repeats and reorders frames."""
+"""Tests for snapshot streaming over a network that drops, duplicates and reorders frames."""
 
 import asyncio
 from collections.abc import Iterator

@@ -1,6 +1,7 @@
-"""Golden traces of the core: `traces/*.txt`, each a small story with every effect in its order.
+"""Golden trace tests for the Raft core.
 
-`UPDATE_TRACES=1 pytest tests/raft/test_traces.py` rewrites them; the diff is reviewed.
+Each file in `traces/*.txt` is a short scenario with all its effects in order. To regenerate them,
+run `UPDATE_TRACES=1 pytest tests/raft/test_traces.py` and review the diff.
 """
 
 from collections import deque

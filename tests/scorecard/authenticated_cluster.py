@@ -1,4 +1,4 @@
-"""Safeguards of a protected cluster as it is run: its audit, its founding and its recovery."""
+"""Scorecard rows for auditing, bootstrap and recovery of a cluster with authentication."""
 
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests

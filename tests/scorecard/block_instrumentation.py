@@ -1,8 +1,8 @@
-"""Which blocks of the product a test runs: each begins by raising a flag of its own.
+"""Instruments each block of the product to set a flag when it runs.
 
-A *block* is what stands indented under one line: a function's body, a branch, a loop, a handler. A
-test that runs none of a mistake's block cannot notice it. A tracer would make each test several
-times as long; a flag costs next to nothing.
+A *block* is an indented suite: a function body, branch, loop or exception handler. A test that does
+not run a block cannot detect a mutation in it. A tracer would make each test several times slower,
+whereas the cost of a flag is negligible.
 """
 
 import ast

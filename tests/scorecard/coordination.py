@@ -1,7 +1,7 @@
-"""Safeguards of keys that end, watches and locks, each broken in turn.
+"""Scorecard rows for TTLs, watches and locks.
 
-Their trials are short runs of the simulator (`simulator/ttl_checker.py`, `locked.py`,
-`watched.py`), and stories where a run would come to it too seldom.
+The trials are short simulator runs (`simulator/ttl_checker.py`, `locked.py`, `watched.py`), and
+scripted scenarios for cases that random runs rarely reach.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence

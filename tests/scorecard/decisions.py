@@ -1,7 +1,7 @@
-"""Safeguards of watches, caches, files, leases, snapshots and of the comparison of replicas.
+"""Scorecard rows for watches, caches, files, leases, snapshots and replica verification.
 
-Each is broken by a change of its line, as somebody would make it by mistake. What catches it are
-models and tables of all small cases, which take a second or two.
+Each mutation is a plausible mistake in one source line. The trials are model tests and exhaustive
+tests of small cases, which take a second or two.
 """
 
 from collections.abc import Iterator

@@ -1,7 +1,8 @@
-"""Breaks a safeguard by changing its line, as somebody would by mistake.
+"""Applies a mutation by editing the source line of a safeguard.
 
-It is changed in memory: the module's source is compiled anew, and whatever functions come out
-otherwise get that code. So it does not matter who has imported them already.
+The edit is made in memory. The module's source is recompiled, and each function whose code differs
+receives the new code object, so the mutation also affects modules that have already imported the
+function.
 """
 
 import ast

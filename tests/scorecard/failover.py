@@ -1,4 +1,4 @@
-"""Safeguards of the early election that follows the death of a leader's process."""
+"""Scorecard rows for the early election that follows the death of a leader's process."""
 
 from collections.abc import Iterator
 

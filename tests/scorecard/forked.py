@@ -1,6 +1,6 @@
-"""Plays tests that pytest has found, each series of them in a process of its own.
+"""Runs each series of collected pytest tests in a forked process.
 
-So a mistake that was planted there, a test that hangs, and whatever else goes wrong ends with it.
+This confines mutations, hung tests and any other failures to that process.
 """
 
 import gc

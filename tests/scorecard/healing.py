@@ -1,4 +1,4 @@
-"""Safeguards of what healing does for gain: who leads, where copies are, who gets shards."""
+"""Scorecard rows for the healer's optimizations: leader, replica and shard placement."""
 
 from random import Random
 

@@ -1,4 +1,4 @@
-"""Safeguards of hinted writes."""
+"""Scorecard rows for hinted handoff."""
 
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, cluster, tests

@@ -1,14 +1,15 @@
-"""Makes small mistakes in a file, one after another, and tells which of them no test notices.
+"""Apply small mutations to a file, one at a time, and report those that no test detects.
 
     python -m tests.scorecard.mistakes shardkv/server/change_feed.py
     python -m tests.scorecard.mistakes shardkv/server/change_feed.py tests/shardkv/server
     python -m tests.scorecard.mistakes shardkv --some 100
 
-They are those of a tired expert: off by one, a wrong comparison, a condition or a line left out, a
-branch never taken. What is told is to be judged: some of them change nothing that counts.
+The mutations imitate common mistakes: an off-by-one error, a wrong comparison, an omitted condition
+or line, or a branch that is never taken. Review the survivors, because some of them do not change
+behavior that matters.
 
-Each is tried by the tests that run its block. Which those are is found by playing all tests once,
-and again those that have changed since (`block_coverage.py`).
+Each mutation is tested only by the tests that run its block. To find those, the tool runs all tests
+once, and later reruns those that have changed (`block_coverage.py`).
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""Safeguards of users and their rights, each broken in turn by a changed line."""
+"""Scorecard rows for users and permissions. Each mutation edits one source line."""
 
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests

@@ -1,4 +1,4 @@
-"""Safeguards of reads, transfers, members, disks and frames, broken around one group."""
+"""Scorecard rows for reads, leadership transfer, membership, disks and frames in one group."""
 
 import types
 from typing import Any

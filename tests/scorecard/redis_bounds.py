@@ -1,4 +1,4 @@
-"""What keeps clients of the Redis gateway within bounds, and its scans whole."""
+"""Scorecard rows for the Redis gateway's client limits and the completeness of its scans."""
 
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests

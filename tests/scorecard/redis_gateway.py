@@ -1,4 +1,4 @@
-"""Safeguards of the gateway for the Redis protocol, each broken by a change of its line."""
+"""Scorecard rows for the Redis gateway. Each mutation edits one source line."""
 
 from collections.abc import Iterator
 

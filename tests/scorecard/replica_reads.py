@@ -1,4 +1,4 @@
-"""Safeguards of reads that any replica may answer, of sessions and of lists, broken."""
+"""Scorecard rows for replica reads, read sessions and listings."""
 
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,15 +1,15 @@
-"""Break each safeguard in turn, and show what catches it: `make scorecard`.
+"""Break each safeguard in turn and report what detects it: `make scorecard`.
 
     python -m tests.scorecard.run [--only ID ...] [--write FILE] [--minutes M]
 
-Each row breaks one safeguard from outside (no switch in shipped code) and plays its trials until
-one fails. The same trial is then played with the safeguard whole, and must be quiet. The table
-goes to the file and to standard output; the exit status is 1 when a safeguard was not caught, was
-caught by something unexpected, or when a canary misbehaves, and 2 when a listed safeguard was not
-tried. Such rows are told once more at the end.
+Each row patches out one safeguard (the shipped code has no switches for this) and runs its trials
+until one fails. The same trial must then pass with the safeguard intact. The table is written to
+the file and to standard output. The exit status is 1 if a mutation was not detected, was detected
+by an unexpected check, or a canary misbehaved, and 2 if a listed safeguard was not tested. These
+rows are listed again at the end.
 
-All rows are played in one process, and broken code may leave threads and sockets behind in it. So a
-row that goes wrong is played once more in a process of its own. Both results are shown.
+All rows run in one process, in which mutated code may leak threads and sockets. A row with an
+unexpected result is therefore rerun in a separate process, and both results are shown.
 """
 
 import argparse

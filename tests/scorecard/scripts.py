@@ -1,6 +1,6 @@
-"""Safeguards whose loss a script shows as a broken invariant: stories too rare for chance.
+"""Scorecard rows that need a scripted scenario, because random runs rarely reach the violation.
 
-The scripts are those of the field's bugs (`tests/raft/test_field_bugs_*.py`) and a few of our own.
+The scripts are those in `tests/raft/test_field_bugs_*.py`, plus a few defined here.
 """
 
 import asyncio

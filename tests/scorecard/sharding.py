@@ -1,4 +1,4 @@
-"""Safeguards of sharding, sessions and hand-over, broken in the pure machines."""
+"""Scorecard rows for sharding, sessions and shard migration in the pure state machines."""
 
 from collections.abc import Callable
 from dataclasses import replace

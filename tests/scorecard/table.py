@@ -1,4 +1,4 @@
-"""The rows of the scorecard, those of consensus from `tests/raft/test_safeguards.py`."""
+"""Collects all scorecard rows. The consensus rows come from `tests/raft/test_safeguards.py`."""
 
 from tests.raft import test_safeguards as consensus
 from tests.scorecard import (

@@ -1,7 +1,7 @@
-"""The scorecard's own machinery, on a few of its rows: so that it cannot rot between two runs.
+"""Tests for the scorecard's machinery, so that it keeps working between full runs.
 
-CI plays all of them with each commit. Here are both canaries, rows of every kind of trial, and a
-row that must not be caught.
+CI runs all rows for each commit. These tests run both canaries, rows with each kind of trial, and
+one row that must not be detected.
 """
 
 import gc

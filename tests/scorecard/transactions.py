@@ -1,7 +1,7 @@
-"""Safeguards of transactions over several groups, each broken in turn.
+"""Scorecard rows for cross-group transactions.
 
-Their trials are seeds of `tests/shardkv/client/txn/test_cross_group_model.py`: the real state
-machines and the real coordinator, without network and Raft.
+The trials are seeds of `tests/shardkv/client/txn/test_cross_group_model.py`, which runs the real
+state machines and coordinator without a network or Raft.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence

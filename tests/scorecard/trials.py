@@ -1,7 +1,7 @@
-"""What may catch a broken safeguard: seeds of a simulation, scripts, and named tests.
+"""Trials that can detect a mutation: simulation seeds, scripts and named tests.
 
-A trial is played once with the safeguard broken, and must fail; and once with it whole, and must
-be quiet. So a trial that fails for another reason counts for nothing.
+A trial must fail with the safeguard broken and pass with it intact, so a trial that fails for an
+unrelated reason does not count.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""A controller of three replicas, its server and its clients, in virtual time under faults."""
+"""Tests for a three-replica controller, its server and its clients under simulated faults."""
 
 import asyncio
 from collections import Counter

@@ -1,4 +1,4 @@
-"""The controller's machine: what each change makes, what is refused, and that history stays."""
+"""Tests for the controller's state machine: changes, rejections and the immutable history."""
 
 from collections import Counter
 from collections.abc import Callable

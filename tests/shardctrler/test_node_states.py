@@ -1,4 +1,4 @@
-"""The controller stores node states in records that every released version applies identically."""
+"""Tests for node states, stored in controller records that all releases apply identically."""
 
 import asyncio
 import json

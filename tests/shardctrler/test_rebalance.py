@@ -1,7 +1,8 @@
-"""Placement, exhaustively for small cases: balanced, fewest moves, the same for any input order.
+"""Exhaustive tests of shard rebalancing for small cases.
 
-What is fewest is computed independently: every choice of which groups hold one shard more than
-the others is tried, and a group can keep at most as many shards as it is to hold.
+The result must be balanced, use the fewest moves, and not depend on input order. The minimum is
+computed independently, by trying every choice of the groups that get one extra shard, given that a
+group can keep at most its target number of shards.
 """
 
 from collections import Counter

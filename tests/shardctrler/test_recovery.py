@@ -1,4 +1,7 @@
-"""What a gid means changes by two commands alone: compare-and-set, numbered in the history."""
+"""Tests for recover and abandon, the only commands that change which group a GID refers to.
+
+Both are compare-and-set operations that create a numbered configuration in the history.
+"""
 
 from dataclasses import replace
 

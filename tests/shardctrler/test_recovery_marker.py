@@ -1,4 +1,7 @@
-"""Whether a recovered controller was taught: a wish for copies must not pass for that."""
+"""Tests for the marker that records that a recovered controller has received its missed history.
+
+A replication factor record must not be mistaken for the marker.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""How many copies are wished for: the controller remembers it in records that all versions have."""
+"""Tests for replication factors, stored in controller records that all versions support."""
 
 import asyncio
 

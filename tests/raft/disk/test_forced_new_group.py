@@ -1,4 +1,4 @@
-"""A replica that is born again as the only voter of another group, wherever a crash may cut."""
+"""Tests for re-creating a replica as the only voter of a new group, with a crash at any step."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A real process killed while it saves: what it had acknowledged is there."""
+"""Tests that acknowledged writes survive when a real process is killed during a save."""
 
 import asyncio
 import subprocess

@@ -1,4 +1,4 @@
-"""Large values have files of their own: nobody who reads notices, and no crash loses one."""
+"""Tests that storing large values in separate files is transparent to readers and crash-safe."""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""Wherever a process is killed, or the power fails: no large value is lost, and none comes back."""
+"""Tests that a kill or power failure at any point neither loses nor resurrects a large value."""
 
 import asyncio
 import os

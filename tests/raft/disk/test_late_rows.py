@@ -1,4 +1,4 @@
-"""Late rows (`raft/ports.py`) on the real database: a session's, from the command to the table."""
+"""Tests for lazily encoded session rows ("late rows" in `raft/ports.py`) on real LevelDB."""
 
 import asyncio
 from pathlib import Path

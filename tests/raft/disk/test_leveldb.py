@@ -1,4 +1,4 @@
-"""LevelDB below the port: who may open it, what a flush means, and how it fails."""
+"""Tests for the LevelDB adapter: opening and locking, flush semantics and failures."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Room ahead in LevelDB's log, on the real LevelDB."""
+"""Tests for WAL preallocation on real LevelDB."""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""The log store: what a save promises, and what is refused at the start."""
+"""Tests for the log store: the guarantees of a save and the validation at startup."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,4 +1,4 @@
-"""`MemoryDisk` against a dict. `tests/conformance/test_disk.py` covers the port's contract."""
+"""Tests that compare `MemoryDisk` with a dict. See also `tests/conformance/test_disk.py`."""
 
 from random import Random
 

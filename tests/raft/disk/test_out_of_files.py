@@ -1,4 +1,4 @@
-"""A process without files left is told apart from a disk that fails."""
+"""Tests that running out of file descriptors is not mistaken for a disk failure."""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""What the commands of one entry see of each other."""
+"""Tests for the overlay through which the commands of one entry see each other's writes."""
 
 import pytest
 from hypothesis import given

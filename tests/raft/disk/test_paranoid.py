@@ -1,8 +1,9 @@
-"""What only LevelDB's `paranoid_checks` notice, and our own chain and promise do not.
+"""Tests for corruption that only LevelDB's `paranoid_checks` option detects.
 
-A flipped bit in the middle of a write-ahead log makes LevelDB skip a whole block of it, without a
-word unless it is told to be paranoid. What lay there of entries breaks our chain, of promises our
-promise. But a replica that was dropped there comes back: its rows are whole, they are only old.
+A flipped bit in the middle of a WAL makes LevelDB skip a whole block, silently unless paranoid
+checks are enabled. Our log chain check detects lost entries, and the promise file detects lost hard
+state. Neither detects the lost deletion of a replica, which reappears with rows that are intact but
+outdated.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
-"""Power cuts at random moments of random lives: what was acknowledged is there, and nothing is odd.
+"""Randomized tests that power failures lose no acknowledged write and leave consistent state.
 
-The synced batches of a node are durable in call order. So after a crash its logs must be, all of
-them at once, as they were after the first k calls, for a k no smaller than the number of calls that
-had been acknowledged (invariants R8, R9, R18, R2). And a healthy node must never be refused.
+A node's synced batches become durable in call order. After a crash, all its logs must therefore
+reflect the same first k calls, where k is at least the number of acknowledged calls (invariants R8,
+R9, R18 and R2). A healthy node must never refuse to start.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The promise's own format: what counts as whole, which of two slots speaks, when it is written."""
+"""Tests for the promise file: integrity checks, the choice between its two slots, and writes."""
 
 import asyncio
 from zlib import crc32

@@ -1,4 +1,4 @@
-"""Ranges of keys in pieces."""
+"""Tests for splitting key ranges into smaller ranges."""
 
 from bisect import bisect_left
 from itertools import pairwise

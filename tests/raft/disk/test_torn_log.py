@@ -1,6 +1,6 @@
-"""What a power cut may leave of LevelDB's log, on the real LevelDB.
+"""Tests for torn writes in the WAL after a power failure, on real LevelDB.
 
-google/leveldb#251: the file is as long as it should be, and pages of the last record are zeros.
+As in google/leveldb#251, the file has the expected length, but pages of its last record are zeros.
 """
 
 import asyncio

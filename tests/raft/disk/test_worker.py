@@ -1,4 +1,4 @@
-"""How the jobs of a database's thread end."""
+"""Tests for how a database's worker thread reports the outcome of its jobs."""
 
 import asyncio
 import gc

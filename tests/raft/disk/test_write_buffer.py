@@ -1,5 +1,8 @@
-"""What gathers in memory before the database is told: one test for each claim that no reader of a
-whole database shows (`test_leveldb.py` has those)."""
+"""Tests for the in-memory write buffer.
+
+These tests cover the behavior that is not visible to a reader of the database. `test_leveldb.py`
+covers the rest.
+"""
 
 from raft.disk.write_buffer import LATE_BYTES, MISSING, WriteBuffer
 

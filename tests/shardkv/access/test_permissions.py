@@ -1,4 +1,4 @@
-"""Who somebody is, and which keys that lets them touch."""
+"""Tests for user identities and key permissions."""
 
 import random
 from contextlib import suppress

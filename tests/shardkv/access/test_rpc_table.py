@@ -1,4 +1,4 @@
-"""Record the name and the policy of every internal RPC, so that neither changes by accident."""
+"""Tests that pin the name and access policy of every internal RPC against accidental changes."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What a call needs, and what is said to who lacks it."""
+"""Tests for the permission that each call requires and the error returned without it."""
 
 import re
 from pathlib import Path

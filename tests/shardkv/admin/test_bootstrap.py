@@ -1,4 +1,4 @@
-"""A group's growth is a loop that reads what is there: cut anywhere, it ends where it should."""
+"""Tests for group bootstrap, a reconciliation loop that can be interrupted at any step."""
 
 from dataclasses import dataclass, field
 from itertools import count

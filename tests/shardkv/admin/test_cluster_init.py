@@ -1,4 +1,4 @@
-"""`up` without processes: what is founded, what is resumed, what is refused untouched."""
+"""Tests for how `up` creates, resumes or rejects a cluster directory, without processes."""
 
 import shutil
 import socket

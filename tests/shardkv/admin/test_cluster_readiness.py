@@ -1,4 +1,4 @@
-"""When `up` may say ready: what is asked of any of its nodes next is answered."""
+"""Tests that `up` reports readiness only when every node can serve the next request."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""What a change would do is what it then does."""
+"""Tests that the preview of a configuration change matches its actual result."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Replicas move by steps that are read off from what is there: cut anywhere, it ends as wished."""
+"""Tests for replica moves, whose steps derive from the current state and survive interruption."""
 
 from dataclasses import dataclass, field
 from itertools import count

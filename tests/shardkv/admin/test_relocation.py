@@ -1,4 +1,4 @@
-"""What an operator's wish concerns, where not every node answers the first look."""
+"""Tests for finding the groups that an admin request affects when some nodes respond late."""
 
 import asyncio
 from types import SimpleNamespace

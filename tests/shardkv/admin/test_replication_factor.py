@@ -1,4 +1,4 @@
-"""Whose word about copies counts, and what is said while they are missing."""
+"""Tests for the precedence of replication factor settings and for under-replication warnings."""
 
 from collections.abc import Mapping
 

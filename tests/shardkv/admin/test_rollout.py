@@ -1,4 +1,4 @@
-"""The decisions behind the Helm chart's hooks."""
+"""Tests for the decision logic of the Helm chart's hooks."""
 
 from collections.abc import Collection, Mapping
 

@@ -1,4 +1,4 @@
-"""Changes of the users, in virtual time: none undoes another, and none parts the nodes."""
+"""Tests that user changes neither overwrite each other nor lock nodes out, in virtual time."""
 
 import asyncio
 import re

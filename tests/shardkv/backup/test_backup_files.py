@@ -1,4 +1,4 @@
-"""A backup's directory, where two of them are made at once."""
+"""Tests for backup directories, including two concurrent backups to the same directory."""
 
 from dataclasses import replace
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`shardkv batch`: which writes are one, and what is said of each shard's."""
+"""Tests for `shardkv batch`: which writes are atomic and how per-shard results are reported."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random

@@ -1,4 +1,4 @@
-"""The command line without a cluster: usage, errors and exit statuses. No traceback, ever."""
+"""Tests for CLI usage, errors and exit statuses without a cluster. None may print a traceback."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""The demo's own checks can fail: each kind of loss, double or disorder is named."""
+"""Tests that the demo's checks detect lost, duplicated and reordered writes."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The demo's bank: its judge sees money that was lost, and it runs on a real store."""
+"""Tests that the demo's bank workload runs on a real store and its checker detects lost money."""
 
 import asyncio
 from pathlib import Path

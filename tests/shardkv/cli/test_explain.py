@@ -1,4 +1,4 @@
-"""Where something is, how it is, and why it is not better: from one look at a small cluster."""
+"""Tests for explaining the location, health and problems of a key, shard, group or node."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Export files: exact, whole or absent, and refused when they were touched."""
+"""Tests that export files are exact, written atomically, and rejected if modified."""
 
 import asyncio
 import errno

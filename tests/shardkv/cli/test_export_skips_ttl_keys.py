@@ -1,4 +1,4 @@
-"""Exports leave out keys that end: imported, they would stay for ever."""
+"""Tests that exports omit keys with a TTL, which would never expire after an import."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Files of any size in imports and exports."""
+"""Tests for importing and exporting files of any size."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""`shardkv files get`: what it leaves on a disk that fills up."""
+"""Tests for `shardkv files get` when the destination disk fills up."""
 
 import asyncio
 import resource

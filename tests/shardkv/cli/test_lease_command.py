@@ -1,4 +1,4 @@
-"""`shardkv lease`: the key that it keeps."""
+"""Tests for the key that `shardkv lease` keeps alive."""
 
 import asyncio
 from pathlib import Path

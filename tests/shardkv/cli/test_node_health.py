@@ -1,4 +1,4 @@
-"""How a cluster is: standings, availability, totals. And what `shardkv top` draws of it."""
+"""Tests for node liveness, availability and totals, and their display in `shardkv top`."""
 
 import io
 from datetime import UTC, datetime, timedelta, timezone

@@ -1,4 +1,4 @@
-"""What a command prints may get lost. What it did is done all the same."""
+"""Tests that a failure to print a command's output does not change the command's outcome."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The spellings of a command line that the CLI accepts, and the hints for those it does not."""
+"""Tests for the alternative spellings that the CLI accepts and its hints for invalid ones."""
 
 import json
 import shlex

@@ -1,4 +1,4 @@
-"""What `shardkv ctl verify` says of groups that it cannot compare."""
+"""Tests for how `shardkv ctl verify` reports groups that it cannot compare."""
 
 import asyncio
 

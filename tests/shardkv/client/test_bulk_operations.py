@@ -1,4 +1,4 @@
-"""What a Python program does with a store besides single calls, on a real directory."""
+"""Tests for the Python API's bulk and convenience operations, on an on-disk store."""
 
 import asyncio
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Blocking calls on the calling thread, over real sockets to two nodes of one `FakeStore` group."""
+"""Tests for blocking calls on the calling thread, over sockets to a two-node `FakeStore` group."""
 
 import asyncio
 import inspect

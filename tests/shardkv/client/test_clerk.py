@@ -1,4 +1,4 @@
-"""The clerk against groups without consensus, in virtual time: what it sends, and how it ends."""
+"""Tests for the client's requests and results, against groups without Raft in virtual time."""
 
 import asyncio
 import math

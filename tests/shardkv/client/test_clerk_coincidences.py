@@ -1,4 +1,4 @@
-"""What a clerk and the controller's client say when several things come together."""
+"""Tests for the store and controller clients when several failures or edge cases coincide."""
 
 import asyncio
 from math import nextafter

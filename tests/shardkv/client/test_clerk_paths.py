@@ -1,6 +1,6 @@
-"""A clerk's ways when something is in them: full disks, windows, dead members, operations given up.
+"""Tests for the client with full disks, full windows, dead members and abandoned operations.
 
-As `test_clerk.py`: the real state machine without consensus, in virtual time.
+Like `test_clerk.py`, these tests use the real state machine without Raft, in virtual time.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Calls that take a collection refuse a single string instead of iterating over it."""
+"""Tests that calls that expect a collection reject a single string instead of iterating over it."""
 
 import asyncio
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""What clients show to say who they are, and who never sees it."""
+"""Tests for client credentials and their protection from disclosure."""
 
 import asyncio
 import pickle

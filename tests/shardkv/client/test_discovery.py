@@ -1,4 +1,4 @@
-"""Finding out which cluster some addresses belong to, on real sockets."""
+"""Tests for discovering a cluster from a list of addresses, on real sockets."""
 
 import asyncio
 import math

@@ -1,4 +1,4 @@
-"""`expire` and `persist`: another life for a key that is there."""
+"""Tests for `expire` and `persist`, which change the TTL of an existing key."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""A client for which a node has no room."""
+"""Tests for a client that connects to a node at its connection limit."""
 
 import asyncio
 from random import Random

@@ -1,4 +1,4 @@
-"""A list over all shards, against replicas that give as little as they like, in virtual time."""
+"""Tests for listing across all shards when replicas return arbitrarily small pages."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence

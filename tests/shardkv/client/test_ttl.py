@@ -1,6 +1,6 @@
-"""Keys that end, as programs use them: on an embedded store, by the blocking and the asyncio face.
+"""Tests for TTLs through the blocking and asyncio APIs, on an embedded store.
 
-Time is not waited for: the wall clock goes on while a store is closed, and a test sets that.
+Instead of sleeping, a test advances the wall clock while the store is closed.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""How a watch advances its per-shard cursors, and how it catches up after it has lost one."""
+"""Tests for how a watch advances its per-shard cursors and catches up after losing one."""
 
 import pytest
 

@@ -1,8 +1,8 @@
-"""A watch against a store that moves shards, loses leaders and forgets: a model, by seeds.
+"""Seeded model tests for watches under shard migration, leader changes and lost history.
 
-The real halves of a watch meet here, the leader's `RecentChanges` and the client's `WatchState`, in
-a world of one shard. Replicas apply the log at their own pace. At rest what the watch told equals
-the store, and no key ever went back to an older version while nothing was lost.
+The leader's real `RecentChanges` and the client's real `WatchState` run against a model of one
+shard, whose replicas apply the log at different speeds. Once the model is quiescent, the delivered
+events must match the store. No key may revert to an older version unless data was lost.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""A watch reports every change once, across full pages, omitted values and shard moves."""
+"""Tests that a watch reports each change once across full pages, omitted values and shard moves."""
 
 import asyncio
 from collections.abc import AsyncIterator

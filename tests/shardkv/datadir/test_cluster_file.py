@@ -1,4 +1,4 @@
-"""`cluster.yaml` is read as it was written, or refused with what is wrong."""
+"""Tests for `cluster.yaml`: round trips and errors for invalid files."""
 
 from dataclasses import replace
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The watermark and the ballast: when writes are refused and taken, and what makes room."""
+"""Tests for the free-space watermark and the ballast, and for which writes a full disk accepts."""
 
 import asyncio
 import errno

@@ -1,4 +1,4 @@
-"""A place that cannot hold data is refused in one way, before anything is made there."""
+"""Tests that an unusable data directory is rejected consistently, before anything is created."""
 
 import os
 import socket

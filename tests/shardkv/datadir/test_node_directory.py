@@ -1,4 +1,4 @@
-"""A node's directory is made whole or not at all, and is nobody else's."""
+"""Tests that a node's directory is created atomically and belongs to only one node."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""The directory of a node that does not run, read where its log cannot be copied."""
+"""Tests for reading a stopped node's directory when its WAL cannot be copied."""
 
 import shutil
 from pathlib import Path

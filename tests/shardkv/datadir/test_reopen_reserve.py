@@ -1,4 +1,4 @@
-"""An embedded store leaves as much of its disk free as it takes to open it again."""
+"""Tests that an embedded store reserves enough free disk space to be reopened."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""How many shards a cluster has is remembered by each node, and not read from its settings."""
+"""Tests that each node persists the cluster's shard count instead of relying on its settings."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What happens in a cluster is noted on every node, at its time, though nobody looks."""
+"""Tests that every node records cluster events as they occur, even if no client is watching."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence

@@ -1,4 +1,4 @@
-"""What is said where a group has no leader: true, and with the way out of it."""
+"""Tests that the diagnosis of a leaderless group is accurate and suggests a remedy."""
 
 from collections.abc import Mapping
 

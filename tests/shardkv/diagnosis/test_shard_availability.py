@@ -1,4 +1,6 @@
-"""A group is well if its shards are served, and not because somebody leads it."""
+"""Tests that a group counts as healthy only if it serves its shards, not just if it has a
+leader.
+"""
 
 import asyncio
 

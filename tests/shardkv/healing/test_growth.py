@@ -1,4 +1,4 @@
-"""Nodes that join get groups of their own: who, when, and how far apart the copies are."""
+"""Tests for scale-out planning: when joining nodes get new groups, and where the replicas go."""
 
 import operator
 from collections import Counter

@@ -1,4 +1,4 @@
-"""The healer's clock: what it counts as silence, and what it does not."""
+"""Tests for how the healer measures the time for which a node has been unresponsive."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,4 +1,4 @@
-"""How busy a node says that it is."""
+"""Tests for the load that a node measures and reports."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""What healing decides, from tables: a view, and the step that follows or the reason why none."""
+"""Table-driven tests for the healing planner's next step, or its reason for taking none."""
 
 import sys
 from dataclasses import replace

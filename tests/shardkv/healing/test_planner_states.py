@@ -1,4 +1,4 @@
-"""How node states affect healing's decisions, and which state changes healing records."""
+"""Tests for how node states affect the healing planner, and which state changes it records."""
 
 import pytest
 

@@ -1,4 +1,7 @@
-"""The checker of `tests/processes/test_hinted_under_faults.py` rejects what the manual forbids."""
+"""Tests that the hinted write checker rejects the outcomes that the manual forbids.
+
+`tests/processes/test_hinted_under_faults.py` uses this checker.
+"""
 
 import pytest
 

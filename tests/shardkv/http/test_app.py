@@ -1,4 +1,4 @@
-"""The application: what every answer has, and what a mistake becomes."""
+"""Tests for the HTTP application's common response headers and error handling."""
 
 import asyncio
 from contextlib import nullcontext

@@ -1,4 +1,4 @@
-"""Batches over HTTP: all or nothing, and what a program is told of the one that was refused."""
+"""Tests for batches over HTTP: atomicity and the errors for rejected operations."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Browsers that do not say which page asks, and who may write by a GET."""
+"""Tests for browser requests of unknown origin, and for which clients may write with GET."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The cluster as JSON, its events, the stream of both, and operators' actions."""
+"""Tests for the cluster endpoints: JSON status, events, their stream and operator actions."""
 
 import asyncio
 import json

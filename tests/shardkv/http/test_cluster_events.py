@@ -1,4 +1,4 @@
-"""One node's eyes on its cluster, in virtual time: whom it asks, and for how long."""
+"""Tests for which nodes the cluster monitor polls and for how long, in virtual time."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Conditions as RFC 9110 (section 13) has them: `*`, lists, weak tags, dates, and their order."""
+"""Tests for conditional requests (RFC 9110, section 13): `*`, lists, weak tags, dates and order."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Files over HTTP: whole, in ranges, on conditions, and what is refused."""
+"""Tests for files over HTTP: full, range and conditional requests, and errors."""
 
 import asyncio
 import random

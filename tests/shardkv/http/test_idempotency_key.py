@@ -1,4 +1,4 @@
-"""`Idempotency-Key`: a pair of quotes is syntax, and what version 0.1 has done is known still."""
+"""Tests for quoted `Idempotency-Key` values and compatibility with keys recorded by version 0.1."""
 
 import asyncio
 import json

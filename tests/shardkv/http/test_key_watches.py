@@ -1,4 +1,4 @@
-"""Watches over HTTP: `/watch` as a stream, and a read that waits for another version."""
+"""Tests for watches over HTTP: the `/watch` stream and long-polling reads."""
 
 import asyncio
 import contextlib

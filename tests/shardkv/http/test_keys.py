@@ -1,4 +1,4 @@
-"""Single keys over HTTP, on a simulated cluster: what is asked, and to the letter what is said."""
+"""Tests for single-key HTTP requests and their exact responses, on a simulated cluster."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""What nodes remember of the last minutes, and how it is put together."""
+"""Tests for the recent load history that nodes record, and its aggregation."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`/metrics`, and that the dashboard and the alerts speak of what is really there."""
+"""Tests for `/metrics`, and that the dashboard and alerts use only exported metrics."""
 
 import asyncio
 import json

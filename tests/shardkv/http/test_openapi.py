@@ -1,4 +1,4 @@
-"""The OpenAPI document, the page made from it, and `docs/http.md`, which must be fresh."""
+"""Tests for the OpenAPI document and its HTML page, and that `docs/http.md` is up to date."""
 
 import re
 from pathlib import Path

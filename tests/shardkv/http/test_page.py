@@ -1,4 +1,4 @@
-"""The web page's files: how they are answered, and that they are shipped whole."""
+"""Tests for serving and packaging the web UI's static files."""
 
 import re
 from gzip import decompress

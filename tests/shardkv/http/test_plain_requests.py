@@ -1,4 +1,6 @@
-"""The requests that people try first either work or get an error that names the right form."""
+"""Tests that the requests new users try first either work or return the correct form in an
+error.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Whoever restarts nodes one by one asks whether the one before is ready."""
+"""Tests for the readiness check that rolling restarts depend on."""
 
 import asyncio
 from pathlib import Path

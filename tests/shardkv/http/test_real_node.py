@@ -1,4 +1,4 @@
-"""HTTP of real node processes: by hand, by their own OpenAPI document, and through a kill."""
+"""Tests for the HTTP API of real nodes: raw requests, OpenAPI conformance and node kills."""
 
 import contextlib
 import http.client

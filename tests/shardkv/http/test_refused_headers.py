@@ -1,4 +1,4 @@
-"""What a write asks for is done, or the write is refused: nothing is ignored that changes it."""
+"""Tests that a write either honors each header that affects its meaning or is rejected."""
 
 import asyncio
 from pathlib import Path

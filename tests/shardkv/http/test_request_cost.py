@@ -1,4 +1,4 @@
-"""What a key request costs a node, counted from the bytes that arrive to the bytes that leave.
+"""Tests that count a node's work for one key request, from the received to the sent bytes.
 
 The real connection class runs on a simulated cluster, with in-memory transports.
 """

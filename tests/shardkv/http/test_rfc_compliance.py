@@ -1,4 +1,4 @@
-"""Rules of RFC 9110 and 9112 that a connection keeps, each as a client sees it, on real sockets."""
+"""Tests for compliance with RFC 9110 and RFC 9112, as seen by a client on real sockets."""
 
 import asyncio
 import time

@@ -1,6 +1,6 @@
-"""The connection's guards, on real sockets of this machine: what httptools lets through.
+"""Tests for the HTTP connection's checks of input that httptools accepts, on local sockets.
 
-Limits of time are shortened by patching, so that nothing here waits for long.
+The tests patch the timeouts to keep waits short.
 """
 
 import asyncio

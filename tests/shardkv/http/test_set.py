@@ -1,4 +1,4 @@
-"""`POST /set` takes no header that says when, or how often, it shall be done: it refuses them."""
+"""Tests that `POST /set` rejects headers that control when or how often a write is applied."""
 
 from pathlib import Path
 

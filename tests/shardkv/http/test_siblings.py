@@ -1,4 +1,4 @@
-"""Kept writes and copies at a node's doors: HTTP and typed gRPC, and for a limited user."""
+"""Tests for hinted writes and siblings over HTTP and typed gRPC, including as a restricted user."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Transactions over HTTP: what they answer, and what a program is told of one that was refused."""
+"""Tests for transactions over HTTP: responses and the errors for rejected transactions."""
 
 import json
 from base64 import b64encode

@@ -1,4 +1,4 @@
-"""Keys that end, over HTTP: how long they live, who renews them, and what is refused."""
+"""Tests for TTLs over HTTP: expiry, renewal and invalid values."""
 
 import asyncio
 import json

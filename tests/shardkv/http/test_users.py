@@ -1,4 +1,4 @@
-"""Who may do what over HTTP. Each route is asked by everybody."""
+"""Tests for HTTP authorization, which call every route as every kind of user."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""When a shard that was to come from a lost group may begin anew: whom its next owner waits for."""
+"""Tests for which group a new owner waits for before it re-creates a lost group's shard."""
 
 import asyncio
 from collections.abc import Mapping

@@ -1,10 +1,10 @@
-"""Groups, a history and clients under random schedules, against a model and the shard invariants.
+"""Randomized tests of shard migration against a model and the shard invariants.
 
-Three groups of two replicas each. The first replica applies each entry at once: its state is the
-group's committed one, which the invariants are about. The second lags behind, and is asked and
-leads like the first: a deposed leader, a donor that is behind. What is proposed goes into a bag,
-from where it comes late, twice, and in any order. Replicas crash and load their mirrors anew. One
-copy is put together from what both donors give at many moments, while clients write.
+There are three groups of two replicas each. The first replica applies each entry immediately, so it
+holds the committed state to which the invariants apply. The second lags behind but also serves
+requests and acts as leader, which models a deposed leader or a stale transfer source. Proposals are
+delayed, duplicated and reordered. Replicas crash and reload their cached state. A single transfer
+combines chunks from both source replicas at different times, while clients write.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping

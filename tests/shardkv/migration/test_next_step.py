@@ -1,4 +1,4 @@
-"""What a leader has to do next, from what its state machine knows."""
+"""Tests for deriving a leader's next migration steps from its state machine."""
 
 from collections.abc import Sequence
 

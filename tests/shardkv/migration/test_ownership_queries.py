@@ -1,5 +1,8 @@
-"""Whom a leader asks before it drops a shard that it gave away; it asks on until somebody says that
-the shard is in, whatever becomes of those whom it asked first."""
+"""Tests for the queries that a leader sends before it deletes an outgoing shard.
+
+The leader must keep querying until a replica confirms the takeover, regardless of what happens to
+the replicas that it queried first.
+"""
 
 import asyncio
 from random import Random

@@ -1,4 +1,4 @@
-"""What a group's hand-over asks of other groups, where those answer late or not at all."""
+"""Tests for migration queries to groups that respond late or not at all."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""What a node does for an operator, and what it refuses: on a real core, without a network."""
+"""Tests for the admin requests that a node accepts or rejects, on a real core without a network."""
 
 import asyncio
 from collections.abc import Coroutine

@@ -1,4 +1,4 @@
-"""A node's parts put together, on a small simulated cluster: the doors, and what they refuse."""
+"""Tests for an assembled node's endpoints and their rejections, on a small simulated cluster."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

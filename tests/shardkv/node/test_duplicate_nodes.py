@@ -1,4 +1,4 @@
-"""Of two processes of one node's name the later one ends, and the earlier one tells of it."""
+"""Tests that when two processes share a node name, the later exits and the earlier reports it."""
 
 import asyncio
 from collections.abc import Callable

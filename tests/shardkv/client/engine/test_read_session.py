@@ -1,4 +1,4 @@
-"""Session tokens: what a mark promises, and what is refused."""
+"""Tests for read sessions: the guarantees of causal tokens and the rejection of invalid ones."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Whom a clerk asks about a shard on its way: each answer leads on, and none in a hot circle."""
+"""Tests that the client follows redirects for a migrating shard without busy-looping."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A clerk's reads on their way to all replicas of a group, in virtual time."""
+"""Tests for routing a client's reads across the replicas of a group, in virtual time."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

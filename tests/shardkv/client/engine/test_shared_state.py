@@ -1,4 +1,4 @@
-"""All request engines of one client share a cluster view, an in-flight budget and a tracer."""
+"""Tests that a client's request engines share one cluster view, in-flight budget and tracer."""
 
 import asyncio
 from random import Random

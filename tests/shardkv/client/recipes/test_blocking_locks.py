@@ -1,4 +1,4 @@
-"""Locks of the blocking store, embedded: what a script writes, with threads."""
+"""Tests for locks in the blocking API, using threads and an embedded store."""
 
 import threading
 import time

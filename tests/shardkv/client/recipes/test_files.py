@@ -1,4 +1,4 @@
-"""Files of any size, on an embedded store: what is promised, and who dies where."""
+"""Tests for the guarantees and crash behavior of large files, on an embedded store."""
 
 import asyncio
 import io

@@ -1,10 +1,9 @@
-"""Writers, readers and cleaners of files against a store that is slow, loses answers, and lets keys
-end: a model, by seeds.
+"""Seeded model tests for file writers, readers and garbage collectors.
 
-The real halves meet here, `client/recipes/files.py` and `node/file_gc.py`, over a map in memory,
-for hours of virtual time. Chunks are of ten bytes and every bound is small. What must hold: a file
-is what was written last, whole; who has opened one reads that content on; and at the end
-nothing is left but what can be read.
+The real `client/recipes/files.py` and `node/file_gc.py` run for hours of virtual time against an
+in-memory store that is slow, drops responses and expires keys. Chunks are 10 bytes, and all limits
+are small. A file must contain exactly its last complete write, a reader must continue to see the
+content that it opened, and no unreachable data may remain at the end.
 """
 
 import asyncio

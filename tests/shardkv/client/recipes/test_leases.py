@@ -1,4 +1,4 @@
-"""Leases: which keys are renewed together, which are lost, and what an outage takes from them."""
+"""Tests for leases: batched renewal, lost keys and behavior during outages."""
 
 import asyncio
 from collections.abc import Mapping, Sequence

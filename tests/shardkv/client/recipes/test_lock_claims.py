@@ -1,4 +1,4 @@
-"""Who holds a lock, and for how long its holder is sure: all small cases."""
+"""Exhaustive small-case tests for lock ownership and how long a holder can rely on it."""
 
 from itertools import permutations, product
 

@@ -1,9 +1,11 @@
-"""The client's part of transactions over groups, against a model of shards: no Raft, no sessions
-that expire, but messages that are lost, doubled and late, shards that change their group, clients
-that die at any step, and leaders that settle at any moment.
+"""Tests for the client's side of cross-group transactions, against a model of the shards.
 
-Each transaction moves an amount between accounts and appends its name to a list of each. So the sum
-says whether all was done or nothing, and the lists say in which order (`cycles.py`).
+The model has no Raft and no session expiry. Messages are dropped, duplicated and delayed, shards
+migrate, clients die at any step, and leaders resolve transactions at any time.
+
+Each transaction transfers an amount between accounts and appends its name to a list for each
+account. The total balance shows whether transactions were atomic, and the lists show their order
+(`cycles.py`).
 """
 
 import asyncio

@@ -1,12 +1,12 @@
-"""Transactions over several groups: the protocol played on the real state machines.
+"""Model tests for the cross-group transaction protocol on the real state machines.
 
-The groups, their configurations and copies are those of `test_migration_model.py`. Clients do what
-a clerk does: prepare, commit, finish, forget. Whatever they ask is lost, late or done twice; they
-lose patience and die at any step; sessions expire; and whoever settles comes at any moment, as if
-all clocks were wrong. No network, no Raft: a run takes a tenth of a second.
+The groups, configurations and shard transfers come from `test_migration_model.py`. Clients follow
+the real protocol: prepare, commit, finish, forget. Requests are dropped, delayed or duplicated,
+clients time out or die at any step, sessions expire, and transactions are resolved at any time, as
+if all clocks were wrong. Without a network or Raft, a run takes 0.1 seconds.
 
-Judged by the map (`simulator/transaction_map.py`), and at the end by the order that the lists
-show (`simulator/serializability.py`).
+Runs are checked against a reference map (`simulator/transaction_map.py`), and at the end against
+the order that the lists record (`simulator/serializability.py`).
 """
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Callers of one client who want the same keys: nobody waits in vain or is passed for ever."""
+"""Tests that a client's callers that contend for keys neither wait needlessly nor starve."""
 
 import asyncio
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Rows of one instant: what a snapshot makes of answers, and a transaction of two reads at once."""
+"""Tests for assembling snapshot reads from replies, and for concurrent reads in a transaction."""
 
 import asyncio
 from itertools import product

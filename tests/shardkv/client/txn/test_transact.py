@@ -1,4 +1,4 @@
-"""`transact` and `snapshot`: functions that read and write as if they were alone."""
+"""Tests for `transact` and `snapshot`, which isolate a function's reads and writes."""
 
 import asyncio
 import threading

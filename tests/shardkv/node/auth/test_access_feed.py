@@ -1,4 +1,4 @@
-"""How a node hears who may do what, in virtual time: quickly, and what holds while it cannot."""
+"""Tests for propagating permissions to a node, and its behavior when cut off, in virtual time."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""What `audit.log` is told by the doors, how it is folded, and that nobody waits for it."""
+"""Tests for `audit.log`: what the endpoints record, aggregation and non-blocking writes."""
 
 import asyncio
 import json

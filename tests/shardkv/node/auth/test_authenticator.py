@@ -1,4 +1,4 @@
-"""Who comes to a node, by the table that it has heard."""
+"""Tests for authenticating connections against the user table that a node has received."""
 
 from asyncio import run
 

@@ -1,4 +1,4 @@
-"""The clerk of a limited user: it has a line for each method, with the keys that this touches."""
+"""Tests that a restricted user's client checks the keys that each of its methods accesses."""
 
 import asyncio
 from types import SimpleNamespace

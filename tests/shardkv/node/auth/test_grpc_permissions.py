@@ -1,4 +1,4 @@
-"""Who may do what over typed gRPC: each call, asked by everybody, at a port of our own."""
+"""Tests for typed gRPC authorization, which make every call as every user on a local port."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""Passwords that clients send themselves: what they cost, and how long guessing takes."""
+"""Tests for the cost of verifying client passwords and the throttling of guesses."""
 
 import asyncio
 from base64 import b64encode

@@ -1,4 +1,4 @@
-"""A node's certificates: what it says of them, and what becomes of them when they are exchanged."""
+"""Tests for a node's certificate diagnostics and certificate rotation."""
 
 import asyncio
 import ssl

@@ -1,4 +1,4 @@
-"""The password throttle, as seen through a node and through the Redis gateway."""
+"""Tests for the password throttle, through a node and through the Redis gateway."""
 
 import asyncio
 import hashlib

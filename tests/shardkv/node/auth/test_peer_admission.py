@@ -1,4 +1,4 @@
-"""Who may speak as a node: whom the cluster knows, by a certificate that names it."""
+"""Tests for peer admission, which requires a known node and a certificate that names it."""
 
 from collections.abc import Callable, Iterable
 from itertools import count

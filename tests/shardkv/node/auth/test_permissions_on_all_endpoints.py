@@ -1,10 +1,11 @@
-"""One table of rights holds at every door: our own protocol, HTTP and typed gRPC.
+"""Tests that the native protocol, HTTP and typed gRPC enforce the same permissions.
 
-*The list*: each method that a node serves has a rule, and is for those who have its right. Routes,
-typed calls and the clerk's methods have their lists in `http/test_users.py`,
+The table tests check that each method that a node serves has a rule and requires its permission.
+The equivalent tests for routes, typed calls and client methods are in `http/test_users.py`,
 `test_grpc_permissions.py` and `test_authorized_store.py`.
 
-*The twin*: a random program runs as a limited user, and in a model that knows only prefixes.
+The differential test runs a random program both as a restricted user and in a model that knows only
+prefixes.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Who may do what at a node's ports, as its newest table of users says."""
+"""Tests for authorizing RPCs on a node's ports against its latest user table."""
 
 from collections.abc import Callable
 from pathlib import Path
