@@ -163,7 +163,7 @@ class ControllerServer:
         return encode_reply(Reply(Status.OK, encode_answer(answer)))
 
     async def _watch(self, body: bytes) -> bytes:
-        return await self._watched(body, unchanged=self._told)
+        return await self._watched(body, unchanged=self._encoded_view)
 
     async def _watch_changes(self, body: bytes) -> bytes:
         return await self._watched(body, unchanged=lambda _: NOTHING_NEW)
@@ -189,12 +189,12 @@ class ControllerServer:
             )
             left = deadline - self._loop.time()
             if news:
-                return self._told(view)
+                return self._encoded_view(view)
             if left <= 0 or len(self._watches) >= WATCHES_MAX:
                 return unchanged(view)
             await self._changed(min(left, LOOK_SECONDS))
 
-    def _told(self, view: View) -> bytes:
+    def _encoded_view(self, view: View) -> bytes:
         """Return the encoded reply for `view`, cached because every node gets the same one."""
         if self._last_told is None or self._last_told[0] is not view:
             self._last_told = (view, encode_reply(Reply(Status.OK, encode_view(view))))

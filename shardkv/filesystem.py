@@ -248,7 +248,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         if not name:
             return _directory(name)
         key = os.fsencode(name)
-        with self._use() as kv, _told():
+        with self._use() as kv, _file_errors():
             try:
                 return _file(kv.files.stat(key, timeout=self._timeout))
             except (NoSuchFile, NotAFile):  # The path may still be a directory.
@@ -278,7 +278,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
 
     def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
         name = self._strip_protocol(path)
-        with self._use() as kv, _told():
+        with self._use() as kv, _file_errors():
             found = list(self._below(kv, f"{name}/" if name else ""))
         if not found and name and (info := self.info(name))["type"] == "file":
             found = [info]
@@ -489,7 +489,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
     # Deleting and copying
 
     def rm_file(self, path: str) -> None:
-        with self._use() as kv, _told():
+        with self._use() as kv, _file_errors():
             kv.files.delete(os.fsencode(self._strip_protocol(path)), timeout=self._timeout)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
@@ -516,7 +516,7 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
     ) -> bytes:
         """Return a byte range of a file. Negative offsets count from the end."""
         name = os.fsencode(self._strip_protocol(path))
-        with self._use() as kv, _told(), kv.files.open(name, timeout=self._timeout) as file:
+        with self._use() as kv, _file_errors(), kv.files.open(name, timeout=self._timeout) as file:
             begin, stop, _step = slice(start, end).indices(file.size)
             file.seek(begin)
             return file.read(max(0, stop - begin))
@@ -589,7 +589,7 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
         files = fs._store.begin().files
         self._uses = fs._store
         try:
-            with _told():
+            with _file_errors():
                 self._begin(files, os.fsencode(path), mode, fs._timeout)
             if self._reader is not None:
                 kwargs["size"] = self._reader.size
@@ -766,7 +766,7 @@ def _apart(
 
 
 @contextmanager
-def _told() -> Iterator[None]:
+def _file_errors() -> Iterator[None]:
     """Convert `NotAFile` into an error that is also a `FileNotFoundError`."""
     try:
         yield

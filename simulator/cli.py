@@ -531,14 +531,14 @@ def _run_quietly(seed: int | str, config: ScenarioConfig) -> Result:
         return Result(seed, config, None, error.text, error.invariant, tuple(error.last), took)
     took = time.process_time() - began
     if isinstance(seed, int) and seed % AGAIN_EVERY == 0:
-        told = _told(seed, config)
+        told = _trace_hash(seed, config)
         if told != outcome.story_hash:
             text = f"H2: two runs of the same seed differ: {outcome.story_hash} and {told}"
             return Result(seed, config, None, text, "H2", (), took)
     return Result(seed, config, outcome, "", "", (), took)
 
 
-def _told(seed: int | str, config: ScenarioConfig) -> str:
+def _trace_hash(seed: int | str, config: ScenarioConfig) -> str:
     """Run a seed and return its trace hash, or its failure message."""
     try:
         return play(seed, config)[0].story_hash

@@ -333,8 +333,8 @@ class ConvergenceChecker:
             await asyncio.sleep(rng.uniform(0.1, 3.0) * longest)
             for other in others:
                 if other != node.address:
-                    network.mend(node.address, other)
-                    network.mend(other, node.address)
+                    network.reconnect(node.address, other)
+                    network.reconnect(other, node.address)
             await asyncio.sleep(rng.uniform(0.1, 1.0) * longest)
 
     async def take_back(self, outsiders: list[SimNode], operator: Operator) -> None:

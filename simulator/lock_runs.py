@@ -133,8 +133,8 @@ class LockWorkload:
             network.partition([clients[self._first + number]], [node.address])
         await asyncio.sleep(2.5 * TTL)
         for node in self._cluster.nodes.values():
-            network.mend(clients[self._first + number], node.address)
-            network.mend(node.address, clients[self._first + number])
+            network.reconnect(clients[self._first + number], node.address)
+            network.reconnect(node.address, clients[self._first + number])
 
     async def _look(self) -> None:
         while not self._over:

@@ -90,7 +90,7 @@ def spans(operations: Iterable[Operation], error: BaseException | None) -> Seque
     return [
         Span(
             client=f"client {one.client}",
-            text=_told(one),
+            text=_describe_operation(one),
             began=one.began,
             ended=one.ended if one.ended < inf else None,
             blame=_blame(blamed, one),
@@ -111,7 +111,7 @@ def _blame(blamed: Sequence[object], operation: Operation) -> Blame:
     return Blame.WITHOUT_PLACE if blamed[0] == _key(operation) else Blame.CONTRADICTS
 
 
-def _told(operation: Operation) -> str:
+def _describe_operation(operation: Operation) -> str:
     key = operation.key.decode("latin-1")
     value = "nothing" if operation.value is None else short(operation.value.decode("latin-1"))
     failed = " (failed)" if operation.happened is False else ""

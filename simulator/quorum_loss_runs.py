@@ -224,8 +224,8 @@ class QuorumLossRun:
             if node is not survivor or self._whole:
                 self._destroy(node)
         for node in others:
-            cluster.network.mend(survivor.address, node.address)
-            cluster.network.mend(node.address, survivor.address)
+            cluster.network.reconnect(survivor.address, node.address)
+            cluster.network.reconnect(node.address, survivor.address)
         if self._whole:
             cluster.oracle.memory.gone(gid)
 

@@ -36,7 +36,7 @@ async def compared(cluster: SimCluster, gid: GroupId, by: str = "judge") -> Comp
         await transport.close()
 
 
-async def judge_alike(cluster: SimCluster, gid: GroupId) -> bool:
+async def compare_replicas(cluster: SimCluster, gid: GroupId) -> bool:
     """Report R6 if a replica differs, and return whether any replicas were compared."""
     found = await compared(cluster, gid)
     verdict = found.verdict

@@ -37,7 +37,7 @@ class UnackedData(NamedTuple):
     """The number of bytes that it has acknowledged since the connection opened."""
 
     @property
-    def is_in_vain(self) -> bool:
+    def is_peer_dead(self) -> bool:
         """Whether the peer's machine is considered dead."""
         return self.asked >= ASKED_MIN and self.silent_seconds >= KEEPALIVE_ANSWER_SECONDS
 

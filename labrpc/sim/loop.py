@@ -79,7 +79,7 @@ class _Soon(asyncio.Handle):
         self.call = ()
 
     def __repr__(self) -> str:
-        return _told(self.call)
+        return _describe_call(self.call)
 
 
 class _Timer(asyncio.TimerHandle):
@@ -99,10 +99,10 @@ class _Timer(asyncio.TimerHandle):
         self.call = ()
 
     def __repr__(self) -> str:
-        return _told(self.call)
+        return _describe_call(self.call)
 
 
-def _told(call: tuple[Any, ...]) -> str:
+def _describe_call(call: tuple[Any, ...]) -> str:
     return f"{call[0]!r} with {call[1:]!r:.200}" if call else "a canceled callback"
 
 
@@ -328,7 +328,7 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     def tasks(self) -> "list[asyncio.Task[Any]]":
         """Return the unfinished tasks in creation order."""
-        return sorted(asyncio.all_tasks(self), key=_birth)
+        return sorted(asyncio.all_tasks(self), key=_creation_order)
 
     def _note_failure(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
@@ -462,7 +462,7 @@ def true_clock() -> Callable[[], float]:
     return loop.true_time if isinstance(loop, VirtualLoop) else loop.time
 
 
-def _birth(task: "asyncio.Task[Any]") -> int:
+def _creation_order(task: "asyncio.Task[Any]") -> int:
     number, _, _ = task.get_name().partition(":")
     return int(number) if number.isdigit() else 0
 

@@ -222,7 +222,7 @@ class SimNetwork:
         """Drop all later messages in one direction. Messages already in flight still arrive."""
         self._open(source, target, self.link(source, target), False)
 
-    def mend(self, source: Address, target: Address) -> None:
+    def reconnect(self, source: Address, target: Address) -> None:
         self._open(source, target, self.link(source, target), True)
 
     def _open(self, source: Address, target: Address, link: "_Link", open_: bool) -> None:

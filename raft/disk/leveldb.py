@@ -602,7 +602,7 @@ class LevelDB:
             self._behind += size
             self._worker.submit(
                 lambda: self._job(lambda: self._tell(batch)),
-                lambda error: self._told(batch, size, error),
+                lambda error: self._batch_finished(batch, size, error),
             )
 
     def _tell(self, batch: Batch) -> None:
@@ -628,7 +628,7 @@ class LevelDB:
         large.settle()
         joined.write()
 
-    def _told(self, batch: Batch, size: int, error: BaseException | None) -> None:
+    def _batch_finished(self, batch: Batch, size: int, error: BaseException | None) -> None:
         """Handle a finished batch. A failed one stays readable, and the next write raises."""
         self._behind -= size
         if error is None:

@@ -213,7 +213,7 @@ class LogStore:
             )
         boot = decode_number("log database, boot number", BOOT_KEY, disk.get(BOOT_KEY)) + 1
         groups = read_groups(disk)
-        _check_vows(disk, groups, promise)
+        _check_promised_votes(disk, groups, promise)
         # Write the boot number and a promise that covers it, which also repairs a corrupt slot.
         number += 1
         await disk.sync(
@@ -740,7 +740,7 @@ def _check_identity(
         )
 
 
-def _check_vows(disk: Disk, groups: dict[GroupId, GroupLog], promise: Promise) -> None:
+def _check_promised_votes(disk: Disk, groups: dict[GroupId, GroupLog], promise: Promise) -> None:
     """Check that the log database has not lost any term or vote recorded in the promise."""
     for gid, replica, vowed in promise.vows:
         group = groups.get(gid)

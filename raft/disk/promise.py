@@ -67,7 +67,7 @@ def encode_promise(
     return _HEAD.pack(_MAGIC, len(body), crc32(body)) + body
 
 
-def encode_vow(gid: GroupId, replica: ReplicaId, state: HardState) -> bytes:
+def encode_replica_promise(gid: GroupId, replica: ReplicaId, state: HardState) -> bytes:
     return _REPLICA_PROMISE.pack(gid, replica, *state)
 
 
@@ -194,7 +194,7 @@ class PromiseWriter:
 
     def record_vote(self, gid: GroupId, replica: ReplicaId, state: HardState) -> int:
         """Include a durable term and vote in the next promise, and return its ticket."""
-        self._vows[gid] = encode_vow(gid, replica, state)
+        self._vows[gid] = encode_replica_promise(gid, replica, state)
         return self._next()
 
     def forget(self, gid: GroupId) -> int:
@@ -209,7 +209,7 @@ class PromiseWriter:
     def restore(self, vows: Iterable[ReplicaPromise]) -> None:
         """Initialize the terms and votes from the log database at startup."""
         for vow in vows:
-            self._vows[vow.gid] = encode_vow(*vow)
+            self._vows[vow.gid] = encode_replica_promise(*vow)
 
     def when(self, ticket: int, done: "asyncio.Future[None]") -> None:
         """Resolve `done` once promise `ticket` is durable. Waiters are resolved in call order."""

@@ -88,20 +88,20 @@ class ProgressReporter:
 
     def __init__(self, progress: Callable[[str], None]) -> None:
         self._progress = progress
-        self._told, self._told_at = "", asyncio.get_running_loop().time()
+        self._describe_step, self._told_at = "", asyncio.get_running_loop().time()
         self._step: AnyStep | None = None
 
     def takes(self, step: AnyStep) -> None:
         """Report a step, unless it is a retry of the previous one."""
         if step != self._step:
             self._step = step
-            self._progress(_told(step))
+            self._progress(_describe_step(step))
 
     def waits(self, reason: str) -> None:
         """Report what the command is waiting for."""
         now = asyncio.get_running_loop().time()
-        if reason and reason != self._told and now - self._told_at >= TELL_SECONDS:
-            self._told, self._told_at = reason, now
+        if reason and reason != self._describe_step and now - self._told_at >= TELL_SECONDS:
+            self._describe_step, self._told_at = reason, now
             self._progress(f"waiting: {reason}")
 
 
@@ -354,7 +354,7 @@ class Operator:
         return await answer_of(self._transport, to, method, answer, question, seconds=timeout)
 
 
-def _told(step: AnyStep) -> str:
+def _describe_step(step: AnyStep) -> str:
     """Return a progress line for a step."""
     match step:
         case BeginChange(gid, leader, add, remove):

@@ -163,7 +163,7 @@ class Relocation:
         avoid = out_of_service(self._directory)
         for change in changes:
             if not change.arriving:
-                await self._wish(
+                await self._set_replication_factor(
                     change.gid, partial(replication_factor.factors_before_change, change)
                 )
             await self._operator.pursue(
@@ -172,14 +172,14 @@ class Relocation:
                 progress=self._progress,
             )
             if not change.departing:
-                await self._wish(
+                await self._set_replication_factor(
                     change.gid,
                     lambda group, wishes, gid=change.gid: replication_factor.factors_after_change(  # type: ignore[misc]
                         gid, len(group.voters), wishes
                     ),
                 )
 
-    async def _wish(
+    async def _set_replication_factor(
         self, gid: int, decide: Callable[[ReplicaStatus, ReplicationFactors], ReplicationFactors]
     ) -> None:
         """Update a group's replication factor so that self-healing does not undo a manual change.

@@ -158,7 +158,7 @@ def factors_before_change(
     if change.arriving or not members & set(change.departing):
         return wishes
     left = sum(member.node not in change.departing for member in group.voters)
-    return wishes if 0 < wishes.of(change.gid) <= left else _told(wishes, change.gid, left)
+    return wishes if 0 < wishes.of(change.gid) <= left else _with_factor(wishes, change.gid, left)
 
 
 def factors_after_change(gid: int, copies: int, wishes: ReplicationFactors) -> ReplicationFactors:
@@ -170,9 +170,9 @@ def factors_after_change(gid: int, copies: int, wishes: ReplicationFactors) -> R
     if not 0 < wishes.own.get(gid, 0) < copies:
         return wishes
     if copies < wishes.every:
-        return _told(wishes, gid, copies)
+        return _with_factor(wishes, gid, copies)
     return wishes._replace(own={of: count for of, count in wishes.own.items() if of != gid})
 
 
-def _told(wishes: ReplicationFactors, gid: int, copies: int) -> ReplicationFactors:
+def _with_factor(wishes: ReplicationFactors, gid: int, copies: int) -> ReplicationFactors:
     return wishes._replace(own={**wishes.own, gid: copies})

@@ -322,7 +322,7 @@ def _fill(
             cluster_file.replace_file(own, own.read_text("utf-8") + carried_over)
         cluster_file.replace_file(aside / name / cluster_file.RESTORED, "")
     births = {
-        GroupId(gid): _birth(GroupId(gid), nodes[0], file)
+        GroupId(gid): _group_bootstrap(GroupId(gid), nodes[0], file)
         for gid, nodes in ((0, file.controller), *file.groups.items())
     }
     infos = {
@@ -361,7 +361,7 @@ def _fill(
         progress(f"group {group.gid}: {group.rows} rows on {birth.founder.node}")
 
 
-def _birth(gid: GroupId, node: str, file: ClusterFile) -> GroupBootstrap:
+def _group_bootstrap(gid: GroupId, node: str, file: ClusterFile) -> GroupBootstrap:
     record = ReplicaRecord(
         gid, GroupUuid(secrets.token_bytes(16)), BOOTSTRAP_NODE, secrets.randbits(63)
     )

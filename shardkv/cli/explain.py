@@ -198,7 +198,7 @@ class Explainer:
                 )
             case _:
                 lines.append(f"the shard's phase on group {gid} is {state}")
-        troubles = self._group_troubles(gid, leader, group)
+        troubles = self._group_problems(gid, leader, group)
         healthy = state == "serving" and not troubles
         return Explanation(target, state, healthy, where, (*lines, *troubles))
 
@@ -250,7 +250,7 @@ class Explainer:
             lines += self._outage(gid)
             return Explanation(target, "leaderless", False, where, tuple(lines))
         leader, group = found
-        troubles = self._group_troubles(gid, leader, group)
+        troubles = self._group_problems(gid, leader, group)
         where = {
             "leader": leader,
             "nodes": [member.node for member in group.voters],
@@ -276,7 +276,7 @@ class Explainer:
     def _concerns(self, gid: int) -> bool:
         return self._report is not None and _names(self._report.step, name_of(gid))
 
-    def _group_troubles(self, gid: int, leader: str, group: ReplicaStatus) -> list[str]:
+    def _group_problems(self, gid: int, leader: str, group: ReplicaStatus) -> list[str]:
         """Return one line for each problem of a group."""
         lines = []
         if group.outgoing:
@@ -291,7 +291,7 @@ class Explainer:
                 else f"{member.node} is a learner and does not vote"
             )
         for member in group.voters:
-            lines += self._member_troubles(gid, leader, group, member)
+            lines += self._member_problems(gid, leader, group, member)
         if self._report is not None:
             name = name_of(gid)
             lines += [
@@ -299,7 +299,7 @@ class Explainer:
             ]
         return lines
 
-    def _member_troubles(
+    def _member_problems(
         self, gid: int, leader: str, group: ReplicaStatus, member: MemberStatus
     ) -> list[str]:
         status = self._seen.get(member.node)
@@ -339,7 +339,7 @@ class Explainer:
             where |= {"client": status.client, "leads": _leads(status)}
             lines.insert(0, f"{status.state}, pid {status.pid}, clients connect at {status.client}")
             lines.append(f"leads groups {', '.join(map(str, _leads(status))) or 'none'}")
-            troubles += self._replica_troubles(status, member_of)
+            troubles += self._replica_problems(status, member_of)
         else:
             troubles.append(self._silence(node))
         if health is None:
@@ -390,7 +390,7 @@ class Explainer:
         newest = found[1] if found is not None else by
         return [m.node for m in (*newest.voters, *newest.learners)] if newest is not None else []
 
-    def _replica_troubles(self, status: NodeStatus, member_of: list[int]) -> list[str]:
+    def _replica_problems(self, status: NodeStatus, member_of: list[int]) -> list[str]:
         lines = []
         for replica in status.replicas:
             if replica.superseded:

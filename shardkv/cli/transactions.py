@@ -399,7 +399,7 @@ def _as_text(parts: Sequence[ShardBatch]) -> str:
         many = f"{count} operation" + ("s" if count > 1 else "")
         why = "" if part.error is None else f": {_why(part)}"
         lines.append(f"shard {part.shard}: {many}, {_outcome(part)}{why}")
-        lines += [f"  {_words(*each)}" for each in _told(part)]
+        lines += [f"  {_words(*each)}" for each in _operation_results(part)]
     return "".join(f"{line}\n" for line in lines)
 
 
@@ -407,7 +407,7 @@ def _outcome(part: ShardBatch) -> str:
     return "applied atomically" if part.error is None else _fate(part.error)
 
 
-def _told(part: ShardBatch) -> list[tuple[str, BatchOperation, int | None]]:
+def _operation_results(part: ShardBatch) -> list[tuple[str, BatchOperation, int | None]]:
     """Return each operation with its type and the key's resulting version, if known."""
     versions = part.versions or (None,) * len(part.operations)
     return [
@@ -453,7 +453,7 @@ def _as_json(parts: Sequence[ShardBatch]) -> dict[str, Any]:
                 "code": None if part.error is None else type(part.error).__name__,
                 "operations": [
                     {"op": kind, **text_fields("key", _json_octets(one)), "version": version}
-                    for kind, one, version in _told(part)
+                    for kind, one, version in _operation_results(part)
                 ],
             }
             for part in parts

@@ -53,21 +53,21 @@ async def find_cluster(
     async def ask(address: str) -> None:
         pause, left = FIRST_SECONDS, timeout
         while True:
-            is_in_vain = False
+            is_peer_dead = False
             try:
                 answer = await cluster_at(Address(address), timeout=left, tls=tls)
             except RpcError as error:
                 # The last attempt may time out only because it has so little time left.
                 if address not in troubles or loop.time() < until:
                     troubles[address] = str(error).removeprefix(f"{address} ")
-                is_in_vain = isinstance(error, Refused) and error.code not in _LATER
+                is_peer_dead = isinstance(error, Refused) and error.code not in _LATER
             else:
                 if len(answer.cluster) == CLUSTER_BYTES:
                     found[address] = answer
                     return
                 troubles[address] = "responds, but does not belong to a cluster"
             pause = min(pause, until - loop.time() - LAST_SECONDS)
-            if is_in_vain or found or not again or pause < PAUSE_SECONDS_MIN:
+            if is_peer_dead or found or not again or pause < PAUSE_SECONDS_MIN:
                 return
             await asyncio.sleep(pause)
             pause, left = min(2 * pause, PAUSE_SECONDS_MAX), until - loop.time()

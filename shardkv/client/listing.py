@@ -226,11 +226,11 @@ class PageFetcher:
                 silent = self._silent[gid] = self._silent.get(gid, 0) + 1
                 if silent % len(members) == 0:
                     self._route.unheard(view, gid, cursors)
-            return self._in_vain(gid, to, str(error) or "request timed out", members)
+            return self._member_failed(gid, to, str(error) or "request timed out", members)
         self._silent.pop(gid, None)
         self._room = min(2 * self._room, PAGE_BYTES_MAX)
         if reply.status is not Status.ANSWERED or len(reply.parts) != len(cursors):
-            return self._in_vain(gid, to, f"cannot serve group {gid} at the moment", members)
+            return self._member_failed(gid, to, f"cannot serve group {gid} at the moment", members)
         return self._read(view, gid, cursors, reply)
 
     def _frame(
@@ -288,7 +288,7 @@ class PageFetcher:
         )
         return SortedRun(deque(reply.rows), found, open_), step
 
-    def _in_vain(
+    def _member_failed(
         self, gid: GroupId, to: Address, trouble: str, members: Sequence[Address]
     ) -> tuple["SortedRun", RetryAction]:
         """Record a member's failure, so that the next request goes to another member."""

@@ -480,7 +480,7 @@ class Feed:
             if moved.leader not in members:
                 await self._means.network.view(True, False)
             if moved.leader is None:
-                await self._in_vain(view, gid, shards, to, members)
+                await self._member_failed(view, gid, shards, to, members)
             return None
         except (RpcError, BadFrame) as error:
             if isinstance(error, Refused) and (denied := from_rpc_refusal(error)):
@@ -490,7 +490,7 @@ class Feed:
             self._route.trouble = f"{to}: {str(error) or 'request timed out'}"
             if isinstance(error, Refused) and error.code == "UNIMPLEMENTED":
                 self._route.trouble = f"{to} runs a version that does not support watches"
-            await self._in_vain(view, gid, shards, to, members)
+            await self._member_failed(view, gid, shards, to, members)
             return None
         if reply.status is Status.ANSWERED:
             self._route.led_by(gid, to)
@@ -505,10 +505,10 @@ class Feed:
             self._route.led_by(gid, leader)
             await self._pause(gid)
             return None
-        await self._in_vain(view, gid, shards, to, members)
+        await self._member_failed(view, gid, shards, to, members)
         return None
 
-    async def _in_vain(
+    async def _member_failed(
         self, view: View, gid: GroupId, shards: Shards, to: Address, members: Sequence[Address]
     ) -> None:
         """Move on to the next member after a failure, and back off.

@@ -142,7 +142,7 @@ def describe_outages(
     """
     told: dict[str, list[int]] = {}
     for outage in found:
-        told.setdefault(_trouble(outage, commands), []).append(outage.gid)
+        told.setdefault(_describe_outage(outage, commands), []).append(outage.gid)
     if len(told) == 1 and set(groups) <= {outage.gid for outage in found}:
         return next(iter(told))
     return "; ".join(f"{_names(gids)}: {text}" for text, gids in told.items())
@@ -169,7 +169,7 @@ def _names(gids: Sequence[int]) -> str:
     return " and ".join(names)
 
 
-def _trouble(outage: Outage, commands: Mapping[str, str]) -> str:
+def _describe_outage(outage: Outage, commands: Mapping[str, str]) -> str:
     voters, needed = outage.voters, outage.needed
     if outage.leader:
         return (

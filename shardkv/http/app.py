@@ -250,7 +250,7 @@ class App:
             by.failed(error)
             # Audit only the problem's name, because its detail may quote request headers.
             if isinstance(error, Problem) and error.status == 403:
-                by.audit.refusal(by.deed, error.name)
+                by.audit.refusal(by.audit_event, error.name)
             if isinstance(error, UnknownOrigin) and accepts_html(request.headers):
                 return unknown_page_reply()
             answer = error_reply(error)
@@ -305,7 +305,7 @@ async def _audited(route: "Route", asked: RequestContext) -> Reply | StreamingRe
         raise
     finally:
         if outcome is not None:
-            asked.by.audit.done("change", asked.by.deed, outcome)
+            asked.by.audit.done("change", asked.by.audit_event, outcome)
     return reply
 
 

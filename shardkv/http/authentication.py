@@ -40,8 +40,8 @@ class RequestAuthenticator:
         Args:
             path: The route's path for the audit log; it contains no key.
         """
-        who, deed = partial(self._who, request), partial(_audit_event, request, path)
-        return Principal(self._logins.keeper, rule, who, deed)
+        who, audit_event = partial(self._who, request), partial(_audit_event, request, path)
+        return Principal(self._logins.keeper, rule, who, audit_event)
 
     async def _who(self, request: Request) -> User:
         headers, peer = request.headers, request.connection.peer

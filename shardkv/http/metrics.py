@@ -148,7 +148,7 @@ class _NodeCollector(Collector):
         if node is not None:
             yield from _operations(node)
             yield from _raft(node.host)
-            yield _desired_voters(status, node.copies_wished)
+            yield _desired_voters(status, node.replication_factor_of)
             yield _placement(placement_of(node.view, status.node))
             yield from _shards(status, node)
             yield from _transactions(node.assembly)

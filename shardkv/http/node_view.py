@@ -128,7 +128,7 @@ class RunningNode(NamedTuple):
         view = self.view
         return missing_here(view.config if view is not None else None, self.start.status())
 
-    def copies_wished(self, gid: int) -> int:
+    def replication_factor_of(self, gid: int) -> int:
         """Return a group's desired replication factor, or 0 if none is set."""
         view = self.view
         takes_part = view is not None and gid in (CONTROLLER, *view.config.groups)

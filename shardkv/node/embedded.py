@@ -194,7 +194,7 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
     end = _StorageFailureHandler()
     closing = AsyncExitStack()  # closes in reverse order
     try:
-        with _damage_told():
+        with _reporting_damage():
             databases = await node_directory.open_databases(
                 directory,
                 identity,
@@ -283,7 +283,7 @@ class _StorageFailureHandler:
 
 
 @contextmanager
-def _damage_told() -> Iterator[None]:
+def _reporting_damage() -> Iterator[None]:
     """Report all damage found while opening as `DataUnusable`, however late it is detected."""
     try:
         yield

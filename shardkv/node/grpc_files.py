@@ -68,7 +68,7 @@ class TypedFiles:
             async with store.files.open(request.key) as source:
                 source.ahead_max = CHUNKS_EACH
                 source.seek(request.offset)
-                yield kv.GetFileReply(file=_told(source.info))
+                yield kv.GetFileReply(file=_info_message(source.info))
                 left = request.length if request.HasField("length") else source.size
                 while left and (piece := await source.read(min(left, PIECE_BYTES))):
                     left -= len(piece)
@@ -77,5 +77,5 @@ class TypedFiles:
             self._downloads -= 1
 
 
-def _told(info: FileInfo) -> kv.FileInfo:
+def _info_message(info: FileInfo) -> kv.FileInfo:
     return kv.FileInfo(size=info.size, etag=info.etag, version=info.version, modified=info.modified)

@@ -128,9 +128,11 @@ class TypedAuthenticator:
 
     async def admitted(self, method: str, asking: CallerInfo) -> "TypedService":
         rule = METHODS.get(method)
-        who, deed = partial(self._who, asking), partial(_audit_event, asking, method)
+        who, audit_event = partial(self._who, asking), partial(_audit_event, asking, method)
         # Any caller may read the cluster ID. Authenticated users get the full status.
-        by = Principal(self._logins.keeper, AccessRule.USER if rule is _OPEN else rule, who, deed)
+        by = Principal(
+            self._logins.keeper, AccessRule.USER if rule is _OPEN else rule, who, audit_event
+        )
         by.lasts = method in _LASTING
         try:
             if rule is not _OPEN:

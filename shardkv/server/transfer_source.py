@@ -82,7 +82,7 @@ class TransferProgress:
             self.level += 1
 
     @property
-    def is_vain(self) -> bool:
+    def has_failed(self) -> bool:
         """Whether throttling has failed, so that the shard must be frozen with its backlog."""
         return self._in_vain_ever >= ROUNDS_IN_VAIN_MAX
 
@@ -164,7 +164,7 @@ class TransferSource:
         # Measuring the backlog reads it. The response reads it again, because it may change.
         asked = request._replace(bytes_max=enough)
         left = machine.changes_left(self._replica.store.reader, asked)
-        if isinstance(left, Answer) or (left and not pace.is_vain):
+        if isinstance(left, Answer) or (left and not pace.has_failed):
             return
         try:
             await self.rsm.submit(encode(Freeze(shard, request.number, copy_id)))

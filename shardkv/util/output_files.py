@@ -227,9 +227,9 @@ class _Replacement(Output):
                 raise
             self._aside = None
             self._file = tempfile.TemporaryFile()  # noqa: SIM115  (`discard` closes it)
-        self._renames = self._old is None or self._is_alike(self._old)
+        self._renames = self._old is None or self._copy_metadata(self._old)
 
-    def _is_alike(self, old: os.stat_result) -> bool:
+    def _copy_metadata(self, old: os.stat_result) -> bool:
         """Copy the old file's metadata to the new one, and return whether it can replace it."""
         if self._aside is None:
             return False

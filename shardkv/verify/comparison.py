@@ -230,7 +230,9 @@ class Verifier:
         held: dict[str, dict[int, bytes]] = {}
         left, silent = dict(tickets), dict.fromkeys(tickets, 0)
         while left:
-            answers = await asyncio.gather(*(self._told(node, at) for node, at in left.items()))
+            answers = await asyncio.gather(
+                *(self._query_progress(node, at) for node, at in left.items())
+            )
             now = loop.time()
             for node, told in zip(list(left), answers, strict=True):
                 silent[node] = silent[node] + 1 if told is None else 0
@@ -260,7 +262,7 @@ class Verifier:
                 pause = min(2 * pause, POLL_SECONDS_MAX)
         return {node: held[node] for node in tickets if node in held}
 
-    async def _told(self, node: str, ticket: int) -> VerifyProgress | str | None:
+    async def _query_progress(self, node: str, ticket: int) -> VerifyProgress | str | None:
         """Return a replica's progress, the reason it rejected the query, or None on no response."""
         try:
             return await self._ask(node, ASK, Ask(ticket), VerifyProgress)

@@ -84,8 +84,8 @@ class FaultSequences:
 
     def _reconnect(self, node: SimNode, others: list[SimNode]) -> None:
         for other in others:
-            self._network.mend(node.address, other.address)
-            self._network.mend(other.address, node.address)
+            self._network.reconnect(node.address, other.address)
+            self._network.reconnect(other.address, node.address)
 
     async def _transfer_cut(self) -> None:
         """Start a leadership transfer, and isolate the target once it has requested votes.

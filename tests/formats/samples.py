@@ -523,7 +523,7 @@ def _on_disk() -> dict[str, Sample]:
             lambda raw: records.decode_entry(G1, Index(10), raw, CHAIN), (ENTRY, link),
         ),
         "disk: promise": (
-            promise.encode_promise(8, identity, 42, [promise.encode_vow(*vow)]),
+            promise.encode_promise(8, identity, 42, [promise.encode_replica_promise(*vow)]),
             promise.decode_promise, whole,
         ),
         "disk: owner of a session": (

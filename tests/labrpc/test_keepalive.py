@@ -35,7 +35,7 @@ COMPUTES_SECONDS = 4.5
     ],
 )
 def test_only_a_machine_that_says_nothing_is_gone(asked: int, silent: float, gone: bool) -> None:
-    assert UnackedData(asked, silent).is_in_vain is gone
+    assert UnackedData(asked, silent).is_peer_dead is gone
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_what_is_under_way_is_read_from_the_kernel(
     sent = unacked_data(here)
     assert sent is not None
     assert sent.silent_seconds < 2
-    assert not sent.is_in_vain
+    assert not sent.is_peer_dead
 
 
 @pytest.mark.slow

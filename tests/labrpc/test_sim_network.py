@@ -83,7 +83,7 @@ def test_a_one_way_cut_loses_answers_but_not_requests() -> None:
         await asyncio.sleep(0.1)
         assert got == [b"f"]
 
-        network.mend(B, A)
+        network.reconnect(B, A)
         assert await ask(a) == b"x"
 
     run(main())
@@ -333,7 +333,7 @@ def test_a_cut_moves_no_later_draw() -> None:
             if cut and number == 20:
                 network.cut(A, B)
             if cut and number == 50:
-                network.mend(A, B)
+                network.reconnect(A, B)
             a.channel(B).send(b"%03d" % number)
             await asyncio.sleep(0.01)
         return [(when, frame) for when, frame in seen if not b"020" <= frame < b"050"]

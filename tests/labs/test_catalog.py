@@ -138,7 +138,7 @@ def test_every_official_test_has_a_counterpart_here() -> None:
 
 
 def test_what_is_beyond_the_course_is_meant_by_its_name_alone() -> None:
-    test = catalog.recognise("tests/labs/raft_plus/test_beyond.py::test_late_votes", None)
+    test = catalog.recognise("tests/labs/raft_plus/test_extra_scenarios.py::test_late_votes", None)
 
     assert test is not None and test.part == "raft+"
     assert catalog.matches(test, "raft+", "latevotes", None)
@@ -149,7 +149,7 @@ def test_what_is_beyond_the_course_is_meant_by_its_name_alone() -> None:
 
 
 def test_each_test_beyond_the_course_is_there() -> None:
-    file = f"{BEYOND[0].where}/test_beyond.py"
+    file = f"{BEYOND[0].where}/test_extra_scenarios.py"
     names = re.findall(r"(?m)^def (test_\w+)", (ROOT / file).read_text())
     found = [catalog.recognise(f"{file}::{name}", None) for name in names]
 

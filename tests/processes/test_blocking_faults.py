@@ -54,7 +54,7 @@ class Faults:
         self._links.keep_only((one, other))
         await self._eyes.leader(1, other_than=leader)
         await self._load.progress(CALLS)
-        self._links.mend()
+        self._links.reconnect()
 
     async def reset(self, _: str) -> None:
         for link in self._links:

@@ -68,7 +68,7 @@ def test_proxies_that_reset_connections_depose_no_leader(tmp_path: Path) -> None
                 links[follower, leader].refuse()
                 links[leader, follower].refuse()
                 await asyncio.sleep(0.2)
-                links.mend()
+                links.reconnect()
                 await asyncio.sleep(1)
             assert await terms(eyes) == before
 

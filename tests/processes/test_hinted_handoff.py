@@ -86,7 +86,7 @@ def test_both_halves_are_written_to_and_every_value_is_accounted_for(
         assert (await asyncio.to_thread(kept_keys, cluster))["n1"] == 4 * rounds
 
         for links in (peers, clients):
-            links.mend()
+            links.reconnect()
         await asyncio.to_thread(
             wait_for,
             lambda: kept_keys(cluster) == dict.fromkeys(nodes, 0),

@@ -174,7 +174,7 @@ class Faults:
             await asyncio.sleep(rng.uniform(0.5, 3))
             self._ledger.isolations += [(name, since, monotonic()) for name in isolated]
             for links in self._links:
-                links.mend()
+                links.reconnect()
             await stopping
             await asyncio.sleep(rng.uniform(0.2, 2.5))
 

@@ -54,7 +54,7 @@ def play(
             async with load:
                 await load.some(operations, 60)
                 await scenario(cluster, eyes, links, load, cycles, operations)
-                links.mend()
+                links.reconnect()
                 await eyes.whole(60)
                 await load.some(operations, 90)
                 judged = await load.dense() if dense else len(load.history)
@@ -79,7 +79,7 @@ async def one_way(
                 links.stall_one_way(other, [leader])
         await eyes.leader(1, other_than=leader)
         await load.some(operations, 90)
-        links.mend()
+        links.reconnect()
         await eyes.whole(60)
 
 
@@ -102,7 +102,7 @@ async def partial(
         await load.some(operations, 90)
         await asyncio.sleep(2)
         assert await load_leader(eyes) == before, "one leader, and it lasts"
-        links.mend()
+        links.reconnect()
         await eyes.whole(60)
 
 
@@ -130,7 +130,7 @@ async def far_apart(
         link = every[cycle * 5 % len(every)]
         link.stall()
         await asyncio.sleep(0.25)
-        link.mend()
+        link.reconnect()
         link.delay_seconds = (0.02, 0.08)
         every[cycle * 3 % len(every)].reset()
         await load.some(max(5, operations // 60), 90)
@@ -154,7 +154,7 @@ async def noise(
         every[(cycle + 2) % len(every)].bytes_per_second = 300_000
         every[(cycle + 4) % len(every)].refuse()
         await load.some(operations // 3, 90)
-        links.mend()
+        links.reconnect()
         await load.some(operations // 3, 90)
     for name in cluster.nodes:
         assert cluster.runs(name), "nobody dies of garbage"

@@ -46,7 +46,7 @@ def test_etcd_8243_a_node_with_a_small_term_does_not_hold_up_the_election() -> N
     small = cluster.node(cut_off).core
     assert small is not None and small.term < 5 and left.core is not None
 
-    cluster.mend()
+    cluster.reconnect()
     cluster.crash(left)
 
     assert cluster.led().id not in (left.id, cut_off), "only the third can win: it has the log"
@@ -101,7 +101,7 @@ def test_hashicorp_695_partitions_that_heal_while_clients_write(seed: int) -> No
         old = cluster.leading()[-1]
         cluster.cut_off(old.id)
         cluster.until(lambda o=old: cluster.leading()[-1] is not o, 20 * E, "L1")  # type: ignore[misc]
-        cluster.mend()
+        cluster.reconnect()
         for beat in range(25):  # both believe to lead for a moment, and both are asked
             for node in cluster.nodes.values():
                 cluster.propose(node, b"%d/%d/%d" % (cycle, beat, node.id))
@@ -176,7 +176,7 @@ def test_three_nodes_of_which_one_is_isolated_one_way(victim: str, sends: bool, 
         cluster.run(2 * E)
 
     assert cluster.elections - elections <= (victim == "leader"), "L9: it disturbs the others"
-    cluster.mend()
+    cluster.reconnect()
     cluster.commits(b"after")
     cluster.agree((1, 2, 3))
 

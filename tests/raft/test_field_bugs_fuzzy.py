@@ -39,7 +39,7 @@ def test_hashicorp_fuzzy_leader_partitions(seed: int) -> None:
         for node in cluster.leading():
             cluster.propose(node, b"wherever one leads, %d/%d" % (cycle, node.id))
         cluster.run(E)
-        cluster.mend()
+        cluster.reconnect()
         cluster.run(E)
     end(cluster)
 
@@ -64,7 +64,7 @@ def test_hashicorp_fuzzy_slow_votes(seed: int, what: type, mode: Mode) -> None:
         if leader.core is not None and leader.core.role is Role.LEADER:
             cluster.cut_off(leader.id)
         cluster.run(3 * E)
-        cluster.mend()
+        cluster.reconnect()
     end(cluster)
 
 

@@ -116,7 +116,7 @@ def test_redpanda_17675_two_of_three_replaced_in_quick_order_under_partition() -
     assert other.id in (2, 3)
     assert core_of(one).role is not Role.LEADER, "no majority answered it"
     assert core_of(one).commit < core_of(one).log.membership_index, "nothing of it was committed"
-    cluster.mend()
+    cluster.reconnect()
     cluster.agree((1, 2, 3))
     assert voters_of(core_of(one).membership) == [1, 2, 3], "the change was undone"
 
@@ -150,7 +150,7 @@ def test_two_of_three_replaced_by_one_change_when_a_partition_comes(until_joint:
     other = cluster.commits(b"by the old voters")
     assert other.id in (2, 3)
     cluster.lost = lambda m: False
-    cluster.mend()
+    cluster.reconnect()
     cluster.agree((1, 2, 3))
     lead = cluster.led()
     if voters_of(core_of(lead).membership) == [1, 2, 3] and not is_change_in_progress(
@@ -201,7 +201,7 @@ def test_ongaro_2015_no_change_before_a_commit_of_ones_own_term(
     assert len(refusers) >= 2, "two of these three refuse: S1 has no majority of four"
     for number in refusers:
         assert not lonely.is_up_to_date_with(cluster.node(number).image.last())
-    cluster.mend()
+    cluster.reconnect()
     cluster.run(5 * E)
     wanted = {1, 2, 3, 4, *second.get("add", ())} - {*second.get("remove", ())}
     settled(cluster, sorted(wanted))
@@ -238,7 +238,7 @@ def test_openraft_1808_a_snapshot_replaces_a_membership_that_was_never_committed
         node.image.start, node.image.state = start, tuple(node.applied)
         assert start.last.index > stale
 
-    cluster.mend()
+    cluster.reconnect()
     cluster.agree((1, 2, 3))
     assert cluster.snapshots_installed >= 1, "it needed the snapshot"
     assert core_of(b).membership == core_of(cluster.node(2)).membership
@@ -282,7 +282,7 @@ def test_openraft_1796_six_voters_in_a_joint_change_elect_somebody() -> None:
     assert all(core_of(cluster.node(n)).term == term for n in (2, 3)), "the longest log"
 
     cluster.lost = lambda m: False
-    cluster.mend()
+    cluster.reconnect()
     cluster.led(seconds=12 * E)
     cluster.commits(b"after")
     lead = cluster.led()
@@ -376,7 +376,7 @@ def test_a_leader_is_removed_while_it_is_cut_off_and_returns(away: int) -> None:
     assert core_of(one).role is not Role.LEADER, "no majority answered it"
     term, elections = core_of(other).term, cluster.elections
 
-    cluster.mend()
+    cluster.reconnect()
     cluster.run(15 * E)
 
     assert (core_of(other).term, cluster.elections) == (term, elections), "L9: it disturbs nobody"

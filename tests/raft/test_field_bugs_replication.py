@@ -49,7 +49,7 @@ def test_figure_8_with_disks_and_elections() -> None:
         cluster.propose(lead, b"few have it, %d" % cycle)
         cluster.run(cluster.rng.choice([0.003, 0.02]))
         cluster.crash(lead)
-        cluster.mend()
+        cluster.reconnect()
         if cluster.rng.random() < 0.5:
             cluster.led()
         cluster.start(lead)

@@ -32,7 +32,7 @@ def test_hashicorp_696_a_transfer_that_was_broken_off_binds_no_later_leadership(
     cluster.run(0.5 * E)
     assert a.core.role is not Role.LEADER, "before the transfer's time is over"
     cluster.commits(b"c leads")
-    cluster.mend()
+    cluster.reconnect()
     cluster.agree((1, 2, 3))
     hand_over_to(cluster, a)
 

@@ -65,7 +65,8 @@ def rows() -> list[Row]:
             tests("tests/shardkv/healing/test_growth.py::"
                   "test_who_is_full_stays_so_until_well_below_the_limit")),
         Row("V09", "growth gives back a copy that an operator took away",
-            lambda p: p.setattr(replication_factor, "_told", lambda wishes, gid, copies: wishes),
+            lambda p: p.setattr(replication_factor, "_with_factor", lambda wishes, gid,
+                copies: wishes),
             ("test",), tests("tests/shardkv/admin/test_replication_factor.py::"
                              "test_healing_is_told_before_a_copy_is_taken_away")),
     ]  # fmt: skip

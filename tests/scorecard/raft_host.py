@@ -46,7 +46,7 @@ def begin_without_a_promise(patch: Patch) -> None:
         return HardState() if raw is None else decode(gid, raw)
 
     patch.setattr(raft.disk.group_log, "decode_hard_state", broken)
-    patch.setattr(raft.disk.log_store, "_check_vows", lambda *args: None)
+    patch.setattr(raft.disk.log_store, "_check_promised_votes", lambda *args: None)
 
 
 def go_on(patch: Patch) -> None:

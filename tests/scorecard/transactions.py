@@ -28,7 +28,7 @@ from shardkv.client.txn.coordinator import (
 from shardkv.client.txn.snapshots import IncompleteReason
 from shardkv.client.txn.transaction import ShardPart, Tally, TransactionPending
 from shardkv.client.txn.transaction_runner import ControlOperations
-from shardkv.client.txn.transactions import Transactions, _PlanAnew
+from shardkv.client.txn.transactions import Transactions, _Replan
 from shardkv.node import assembly
 from shardkv.protocol.backup import LeaderState
 from shardkv.protocol.commands import (
@@ -455,7 +455,7 @@ def begins_anew_where_it_may_be_done(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: Transactions, pending: Any) -> None:
         if isinstance(pending, TransactionPending) and pending.shares and self._is_apart(pending):
-            self._loop.call_soon(self._fail, pending, _PlanAnew())
+            self._loop.call_soon(self._fail, pending, _Replan())
         else:
             route(self, pending)
 

@@ -24,7 +24,7 @@ from shardkv.verify.scrubber import AGAIN_SECONDS, Scrubber
 from shardkv.verify.service import DIFFERS, DROP_SECONDS
 from simulator.cluster import SimCluster
 from simulator.observer import InvariantBroken
-from simulator.replica_comparison import compared, judge_alike
+from simulator.replica_comparison import compare_replicas, compared
 from tests.support.seeds import some
 
 BY_HAND = HealPolicy(heal=False)
@@ -246,10 +246,10 @@ def test_a_replica_that_differs_is_named_with_its_shard() -> None:
 def test_the_simulator_judges_by_it() -> None:
     async def story(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
-        assert await judge_alike(cluster, G1)
+        assert await compare_replicas(cluster, G1)
         spoil(replica, b"k", 3)
 
-        await judge_alike(cluster, G1)
+        await compare_replicas(cluster, G1)
 
     with pytest.raises((InvariantBroken, Unhandled), match="R6: group 1"):
         play(story, 6, groups=1)

@@ -392,8 +392,8 @@ def test_who_leads_again_after_a_snapshot_remembers_nothing_of_before() -> None:
             await writer.put(f"a{number}", "second", timeout=30)
         before = cluster.observer.probes["snapshot installed"]
         for address in nodes:
-            cluster.network.mend(first.address, address)
-            cluster.network.mend(address, first.address)
+            cluster.network.reconnect(first.address, address)
+            cluster.network.reconnect(address, first.address)
         await asyncio.sleep(3)
         assert cluster.observer.probes["snapshot installed"] > before
         await led_by(cluster, gid, first)

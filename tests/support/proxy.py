@@ -66,7 +66,7 @@ class Link:
     def stall(self) -> None:
         self._open.clear()
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         """As it was at first; what was stalled goes on."""
         self._open.set()
         self.refused = self.garbled = False
@@ -173,7 +173,7 @@ class Links:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self.mend()
+        self.reconnect()
         for link in self._links.values():
             with suppress(asyncio.CancelledError):
                 await link.close()
@@ -186,9 +186,9 @@ class Links:
             if a == name
         }
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         for link in self._links.values():
-            link.mend()
+            link.reconnect()
 
     def stall_one_way(self, source: str, targets: Iterable[str]) -> None:
         """`source` is not heard by these; it hears them."""

@@ -62,7 +62,7 @@ class Scripted(Cluster):
                 if a != b and (int(a), int(b)) not in pairs and (int(b), int(a)) not in pairs:
                     self.cut.add((a, b))
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         self.cut.clear()
 
     # The group

@@ -352,7 +352,7 @@ class ShardSessions:
             return None
 
     @property
-    def wants_another(self) -> bool:
+    def needs_session(self) -> bool:
         """Whether to open another session for the waiting writes."""
         return bool(
             self.waiting and self.opening is None and len(self._sessions) < SESSIONS_A_SHARD_MAX

@@ -152,7 +152,12 @@ class Operations:
         self._contexts = shared.contexts
         self._known.subscribe(Subscriber(self._pending, self._view_changed, self._deny_all))
         self._router = Router(
-            self._answered, self._fail, self._refused, self._rerouted, self._denied, self._in_vain
+            self._answered,
+            self._fail,
+            self._refused,
+            self._rerouted,
+            self._denied,
+            self._all_members_failed,
         )
         self._links: dict[GroupId, LeaderLink] = {}
         self._reads = ReplicaLinks(self._new_read_link, self._members)
@@ -317,7 +322,7 @@ class Operations:
         return False
 
     def _open_session(self, shard: ShardId, sessions: ShardSessions) -> None:
-        if not sessions.wants_another:
+        if not sessions.needs_session:
             return
         opening = sessions.opening = Pending(self._loop.create_future(), None)
         opening.shard = shard
@@ -752,7 +757,7 @@ class Operations:
         """Return whether the group has any known members."""
         return bool(self._known.members(gid))
 
-    def _in_vain(self, gid: GroupId, heard: bool) -> None:
+    def _all_members_failed(self, gid: GroupId, heard: bool) -> None:
         """Refresh the view after all members of a group failed, since they may have changed.
 
         If none of them responded at all, the group's shards may still be at their previous owners.

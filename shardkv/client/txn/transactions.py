@@ -34,7 +34,7 @@ from shardkv.transactions import Done
 from shardkv.types import Answer, Code, Row
 
 
-class _PlanAnew(ShardKVError):
+class _Replan(ShardKVError):
     """The single command was not applied and never will be, so a coordinator may take over."""
 
 
@@ -56,7 +56,7 @@ class Transactions(Operations):
         if not self._is_known_apart(pending) or not seconds > 0:
             try:
                 done: Done = await self.run(pending, timeout)
-            except _PlanAnew:
+            except _Replan:
                 pass
             else:
                 return done
@@ -159,7 +159,7 @@ class Transactions(Operations):
                 else:
                     # Defer the failure. This may be called while draining the writes that wait for
                     # a session, and failing now would reenter that loop.
-                    self._loop.call_soon(self._fail, pending, _PlanAnew())
+                    self._loop.call_soon(self._fail, pending, _Replan())
                 return
         super()._route(pending)
 
@@ -199,7 +199,7 @@ class Transactions(Operations):
             text = "the transaction's keys moved to different groups before a response arrived"
             self._fail(pending, OutcomeUnknown(text))
         elif answer.facts == (0,):
-            self._fail(pending, _PlanAnew())
+            self._fail(pending, _Replan())
         elif not pending.future.done():
             pending.is_done = True
             self._route(pending)  # Resend it to get the result that the home shard recorded.

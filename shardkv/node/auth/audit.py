@@ -69,24 +69,24 @@ class AuditLog:
         self._folded: dict[tuple[Event, AuditEvent], _SuppressedEvents] = {}
         self.refusals: Counter[Door] = Counter()
 
-    def login(self, deed: AuditEvent) -> None:
-        self._fold("login", deed, OK)
+    def login(self, audit_event: AuditEvent) -> None:
+        self._fold("login", audit_event, OK)
 
-    def refusal(self, deed: AuditEvent, why: str) -> None:
-        self.refusals[deed.door] += 1
-        self._fold("refusal", deed, why)
+    def refusal(self, audit_event: AuditEvent, why: str) -> None:
+        self.refusals[audit_event.door] += 1
+        self._fold("refusal", audit_event, why)
 
-    def refused(self, deed: AuditEvent, error: ShardKVError) -> None:
+    def refused(self, audit_event: AuditEvent, error: ShardKVError) -> None:
         """Record a rejection caused by `error`."""
         if isinstance(error, WrongLogin | TooManyLogins):
-            deed = deed._replace(user=error.known_name, what="login")
+            audit_event = audit_event._replace(user=error.known_name, what="login")
         # The message of `TooManyLogins` contains the name as it was typed.
         why = "too many wrong passwords" if isinstance(error, TooManyLogins) else str(error)
-        self.refusal(deed, why)
+        self.refusal(audit_event, why)
 
-    def done(self, event: Event, deed: AuditEvent, outcome: str) -> None:
+    def done(self, event: Event, audit_event: AuditEvent, outcome: str) -> None:
         """Record an operator action. These are never aggregated."""
-        self._line(event, deed, outcome, 1)
+        self._line(event, audit_event, outcome, 1)
 
     def close(self) -> None:
         """Write out the pending aggregated events."""
@@ -96,37 +96,37 @@ class AuditLog:
                 self._line(*kind, folded.outcome, folded.count)
         self._folded.clear()
 
-    def _fold(self, event: Event, deed: AuditEvent, outcome: str) -> None:
+    def _fold(self, event: Event, audit_event: AuditEvent, outcome: str) -> None:
         if self._write is None:
             return
-        folded = self._folded.get((event, deed))
+        folded = self._folded.get((event, audit_event))
         if folded is None and len(self._folded) >= KINDS_MAX:
-            deed = AuditEvent(MANY, MANY, deed.door, MANY)
-            folded = self._folded.get((event, deed))
+            audit_event = AuditEvent(MANY, MANY, audit_event.door, MANY)
+            folded = self._folded.get((event, audit_event))
         if folded is None:
-            self._begin(event, deed, outcome, 1)
+            self._begin(event, audit_event, outcome, 1)
         else:
             folded.count, folded.outcome = folded.count + 1, outcome
 
-    def _begin(self, event: Event, deed: AuditEvent, outcome: str, count: int) -> None:
-        self._line(event, deed, outcome, count)
-        timer = asyncio.get_running_loop().call_later(FOLD_SECONDS, self._end, event, deed)
-        self._folded[event, deed] = _SuppressedEvents(timer)
+    def _begin(self, event: Event, audit_event: AuditEvent, outcome: str, count: int) -> None:
+        self._line(event, audit_event, outcome, count)
+        timer = asyncio.get_running_loop().call_later(FOLD_SECONDS, self._end, event, audit_event)
+        self._folded[event, audit_event] = _SuppressedEvents(timer)
 
-    def _end(self, event: Event, deed: AuditEvent) -> None:
-        folded = self._folded.pop((event, deed))
+    def _end(self, event: Event, audit_event: AuditEvent) -> None:
+        folded = self._folded.pop((event, audit_event))
         if folded.count:
-            self._begin(event, deed, folded.outcome, folded.count)
+            self._begin(event, audit_event, folded.outcome, folded.count)
 
-    def _line(self, event: Event, deed: AuditEvent, outcome: str, count: int) -> None:
+    def _line(self, event: Event, audit_event: AuditEvent, outcome: str, count: int) -> None:
         if self._write is not None:
-            self._write(format_audit_line(self._when(), event, deed, outcome, count))
+            self._write(format_audit_line(self._when(), event, audit_event, outcome, count))
 
 
 def format_audit_line(
-    time: str, event: str, deed: AuditEvent | None, outcome: str, count: int
+    time: str, event: str, audit_event: AuditEvent | None, outcome: str, count: int
 ) -> bytes:
     """Format a log line as escaped ASCII, so that no field can forge another line."""
-    facts = {**(deed._asdict() if deed is not None else {}), "outcome": outcome}
+    facts = {**(audit_event._asdict() if audit_event is not None else {}), "outcome": outcome}
     texts = {name: one_line(text, TEXT_CHARACTERS_MAX) for name, text in facts.items()}
     return json.dumps({"time": time, "event": event, **texts, "count": count}).encode() + b"\n"

@@ -52,16 +52,16 @@ class AuditedCalls:
         except Refused as refused:
             _note_refusal(self._keeper, self._audit_event(partner, "login"), refused)
             raise
-        deed = self._audit_event(partner, "login")
-        if deed.user not in ("", ANYBODY) and not deed.user.startswith(NODE):
-            self._keeper.audit.login(deed)
+        audit_event = self._audit_event(partner, "login")
+        if audit_event.user not in ("", ANYBODY) and not audit_event.user.startswith(NODE):
+            self._keeper.audit.login(audit_event)
 
     def caller(self, partner: PeerInfo) -> Caller | None:
-        deed = self._audit_event(partner, "stay connected")
+        audit_event = self._audit_event(partner, "stay connected")
         try:
-            return _AuditedPeer(self._callers.caller(partner), self._keeper, deed)
+            return _AuditedPeer(self._callers.caller(partner), self._keeper, audit_event)
         except Refused as refused:
-            _note_refusal(self._keeper, deed, refused)
+            _note_refusal(self._keeper, audit_event, refused)
             raise
 
     def _denied(self, partner: PeerInfo, error: NotAllowed) -> None:
@@ -87,9 +87,9 @@ class AuditedCalls:
         return self._keeper.known_name(token.name) if token is not None else ""
 
 
-def _note_refusal(keeper: Authenticator, deed: AuditEvent, refused: Refused) -> None:
+def _note_refusal(keeper: Authenticator, audit_event: AuditEvent, refused: Refused) -> None:
     if refused.code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):  # other codes are transient
-        keeper.audit.refusal(deed, refused.message)
+        keeper.audit.refusal(audit_event, refused.message)
 
 
 class _AuditedPeer:
@@ -99,8 +99,10 @@ class _AuditedPeer:
         judged: Authorizes the calls. If None, all calls are allowed.
     """
 
-    def __init__(self, judged: Caller | None, keeper: Authenticator, deed: AuditEvent) -> None:
-        self._judged, self._keeper, self._audit_event = judged, keeper, deed
+    def __init__(
+        self, judged: Caller | None, keeper: Authenticator, audit_event: AuditEvent
+    ) -> None:
+        self._judged, self._keeper, self._audit_event = judged, keeper, audit_event
 
     def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
         if self._judged is not None:
@@ -129,9 +131,9 @@ class _AuditedPeer:
             raise
         finally:
             if outcome is not None and (what := describe_call(method, body, before)):
-                deed = self._audit_event._replace(what=what)
+                audit_event = self._audit_event._replace(what=what)
                 self._keeper.audit.done(
-                    "backup" if method == backups.OPEN else "change", deed, outcome
+                    "backup" if method == backups.OPEN else "change", audit_event, outcome
                 )
         return answer
 

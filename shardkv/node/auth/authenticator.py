@@ -29,10 +29,12 @@ class AnonymousCallers:
     def __init__(self) -> None:
         self._visits: dict[tuple[str, Door], _CallerActivity] = {}  # most recent last
 
-    def note(self, deed: AuditEvent, now: float) -> None:
-        before = self._visits.pop((deed.address, deed.door), None)
+    def note(self, audit_event: AuditEvent, now: float) -> None:
+        before = self._visits.pop((audit_event.address, audit_event.door), None)
         first = before.first if before and now - before.last < REMEMBERED_SECONDS else now
-        self._visits[deed.address, deed.door] = _CallerActivity(first, now, deed.what)
+        self._visits[audit_event.address, audit_event.door] = _CallerActivity(
+            first, now, audit_event.what
+        )
         if len(self._visits) > CALLERS_MAX:
             del self._visits[next(iter(self._visits))]
 

@@ -40,9 +40,9 @@ class Principal:
         keeper: Authenticator,
         rule: AccessRule | None,
         who: Callable[[], Awaitable[User]],
-        deed: Callable[[str, str], AuditEvent],
+        audit_event: Callable[[str, str], AuditEvent],
     ) -> None:
-        self._keeper, self._rule, self._who, self._audit_event = keeper, rule, who, deed
+        self._keeper, self._rule, self._who, self._audit_event = keeper, rule, who, audit_event
         self._judged: UserIndex | None = None
         self._clerk: Store | None = None
         self.lasts = False
@@ -89,7 +89,7 @@ class Principal:
                     self.logged_in(self.user)
                 check(self._rule, self.user)
                 if self.user.name == ANYBODY:
-                    self._keeper.nameless.note(self.deed, asyncio.get_running_loop().time())
+                    self._keeper.nameless.note(self.audit_event, asyncio.get_running_loop().time())
             if type(self._clerk) is AuthorizedClerk:
                 self._clerk.reach = self.user.reach
                 self._clerk.still()
@@ -143,7 +143,7 @@ class Principal:
         return self._keeper.audit
 
     @property
-    def deed(self) -> AuditEvent:
+    def audit_event(self) -> AuditEvent:
         """The audit record of this request."""
         return self._audit_event(self.user.name, "")
 
@@ -154,7 +154,7 @@ class Principal:
     def failed(self, error: BaseException) -> None:
         """Record the error that ended the call in the audit log, if it is an access rejection."""
         if isinstance(error, NotAllowed | TooManyLogins):
-            self.audit.refused(self.deed, error)
+            self.audit.refused(self.audit_event, error)
 
     def store(self, clerk: Clerk) -> Store:
         """Return the client for this request. Only an operator gets the unrestricted clerk."""

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from labs.harness.edition import IMPLEMENTATION_VARIABLE
-from tests.labs.raft_plus import test_beyond
+from tests.labs.raft_plus import test_extra_scenarios
 from tests.support.buggy_rafts import RIGHT, WRONG, Wrong, write_right
 from tests.support.raft_lab import PlayMany
 from tests.support.seeds import some
@@ -19,14 +19,16 @@ def test_a_mistake_is_found(
     monkeypatch.setenv(IMPLEMENTATION_VARIABLE, wrong.write(tmp_path))
 
     with pytest.raises(Exception) as failure:
-        getattr(test_beyond, wrong.found_by)(play_many)
+        getattr(test_extra_scenarios, wrong.found_by)(play_many)
 
     assert "replay: LAB_SEED=" in "".join(failure.value.__notes__)
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", some(list(RIGHT)))
-@pytest.mark.parametrize("test", [name for name in vars(test_beyond) if name.startswith("test_")])
+@pytest.mark.parametrize(
+    "test", [name for name in vars(test_extra_scenarios) if name.startswith("test_")]
+)
 def test_a_right_design_passes(
     test: str,
     name: str,
@@ -36,4 +38,4 @@ def test_a_right_design_passes(
 ) -> None:
     monkeypatch.setenv(IMPLEMENTATION_VARIABLE, write_right(name, tmp_path))
 
-    getattr(test_beyond, test)(play_many)
+    getattr(test_extra_scenarios, test)(play_many)

@@ -13,7 +13,7 @@ from raft.disk.promise import (
     ReplicaPromise,
     decode_promise,
     encode_promise,
-    encode_vow,
+    encode_replica_promise,
     find_promise,
 )
 from raft.errors import DataUnusable
@@ -28,7 +28,9 @@ VOWS = (
 
 
 def packed(sequence: int = 5, number: int = 40) -> bytes:
-    return encode_promise(sequence, IDENTITY, number, [encode_vow(*vow) for vow in VOWS])
+    return encode_promise(
+        sequence, IDENTITY, number, [encode_replica_promise(*vow) for vow in VOWS]
+    )
 
 
 class Fixed:

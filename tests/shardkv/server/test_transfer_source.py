@@ -251,7 +251,7 @@ def test_writers_are_slowed_after_rounds_in_vain_and_more_with_each() -> None:
     pace.round(at[0] + 100, at[1])
 
     assert pace.level == 2
-    assert not pace.is_vain
+    assert not pace.has_failed
 
 
 def test_a_large_copy_that_gets_on_is_not_frozen_however_many_rounds_it_takes() -> None:
@@ -263,7 +263,7 @@ def test_a_large_copy_that_gets_on_is_not_frozen_however_many_rounds_it_takes() 
         pace.round(counter, total)
         counter, total = counter + 4000, total + 500
 
-    assert (pace.level, pace.is_vain) == (0, False)
+    assert (pace.level, pace.has_failed) == (0, False)
 
 
 def test_a_large_copy_may_have_slow_rounds_all_the_way() -> None:
@@ -271,7 +271,7 @@ def test_a_large_copy_may_have_slow_rounds_all_the_way() -> None:
     pace, counter, total, rounds = TransferProgress(), 0, 1_200_000, 0
     while counter < total:
         pace.round(counter, total)
-        assert not pace.is_vain
+        assert not pace.has_failed
         rounds += 1
         counter, total = counter + 4000, total + (500 if rounds % 10 else 2500)
 
@@ -279,7 +279,7 @@ def test_a_large_copy_may_have_slow_rounds_all_the_way() -> None:
 def test_rounds_in_vain_end_a_copy_also_with_others_between_them() -> None:
     """L4."""
     pace, counter, total, rounds = TransferProgress(), 0, 10_000, 0
-    while not pace.is_vain:
+    while not pace.has_failed:
         pace.round(counter, total)
         rounds += 1
         counter, total = counter + 100, total + (100 if rounds % 3 else 0)

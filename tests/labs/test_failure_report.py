@@ -72,7 +72,9 @@ def test_a_mistake_of_the_class_is_named_by_its_line() -> None:
         run_lab(main(), seed="1", test="t")
 
     told = failure_report.describe_error(failure.value)
-    assert told.startswith("KeyError in test_finding.py, line ") and told.endswith(": 'votes'")
+    assert told.startswith("KeyError in test_failure_report.py, line ") and told.endswith(
+        ": 'votes'"
+    )
     assert "handler()" in told
 
 
