@@ -1,7 +1,6 @@
-"""The walls between the rooms, held by reading the sources (nothing is imported here).
+"""Tests that enforce the package layering by reading the sources, without importing them.
 
-Each check is shown to bite: `test_a_breach_is_found` feeds the same functions a source that breaks
-the rule.
+`test_a_breach_is_found` verifies each check by giving it a source file that violates the rule.
 """
 
 import ast

@@ -1,4 +1,4 @@
-"""`.ci/run`: what it plays, and that it tells all. What it calls has stand-ins here."""
+"""Tests for what `.ci/run` runs and reports, using stubs for the commands that it calls."""
 
 import os
 import re

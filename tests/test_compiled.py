@@ -1,7 +1,8 @@
-"""What mypyc does otherwise than the interpreter is not in what it compiles; read from the sources.
+"""Tests that compiled modules avoid constructs that behave differently under mypyc.
 
-Each was found by a failure of a compiled build. That both builds behave alike in all else is shown
-by `make ci-fast`: from the same seeds they exchange the same messages at the same times.
+The checks read the sources. Each construct was found through a failure of a compiled build. `make
+ci-fast` shows that the builds otherwise behave identically: given the same seeds, they exchange the
+same messages at the same times.
 """
 
 import ast

@@ -1,4 +1,6 @@
-"""`constraints.txt` pins everything that the Makefile installs, within the declared ranges."""
+"""Tests that `constraints.txt` pins everything the Makefile installs, within the declared
+ranges.
+"""
 
 import os
 import re

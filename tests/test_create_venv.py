@@ -1,4 +1,4 @@
-"""How `make` chooses a Python interpreter."""
+"""Tests for how `make` chooses a Python interpreter."""
 
 import os
 import subprocess

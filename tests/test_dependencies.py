@@ -1,4 +1,4 @@
-"""Libraries whose insides we use are bounded by the version that these tests run with."""
+"""Tests that libraries whose internals we use are capped at the tested version."""
 
 import re
 import tomllib

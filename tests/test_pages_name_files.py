@@ -1,4 +1,4 @@
-"""What the pages say of the sources: each file that one names exists, the rooms are as drawn."""
+"""Tests that every file named in the docs exists and that the documented layers match the code."""
 
 import re
 import subprocess

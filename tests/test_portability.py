@@ -1,4 +1,4 @@
-"""Optional operating system calls are guarded, and the client needs nothing specific to Linux."""
+"""Tests that optional system calls are guarded and that the client does not depend on Linux."""
 
 import ast
 import errno

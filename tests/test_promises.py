@@ -1,4 +1,4 @@
-"""Check the documentation against the code: limits, versions, links and the tests that it names.
+"""Tests that check the docs against the code: limits, versions, links and named tests.
 
 These tests do not depend on the wording of a page. `tests/processes/test_readme.py` and
 `tests/processes/test_documented_procedures.py` run the documented commands.

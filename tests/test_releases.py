@@ -1,4 +1,4 @@
-"""The released commits that the upgrade tests run, and what happens if a clone lacks them."""
+"""Tests for the release commits that the upgrade tests run, and for clones that lack them."""
 
 import re
 import subprocess

@@ -1,5 +1,4 @@
-"""The libraries that `shardkv://` paths are for, each with what it asks of a file system. `make
-release-tests` installs them."""
+"""Tests for `shardkv://` paths in data libraries. `make release-tests` installs the libraries."""
 
 import os
 from collections.abc import Iterator

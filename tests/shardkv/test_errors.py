@@ -1,4 +1,4 @@
-"""Errors carry facts and policy; each answer stands for one."""
+"""Tests for the attributes and policies of errors, and the mapping from replies to errors."""
 
 import pickle
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The file system for pandas and others: fsspec's own conformance tests, on an embedded store."""
+"""Tests for the fsspec file system, including fsspec's conformance suite, on an embedded store."""
 
 import gc
 import gzip

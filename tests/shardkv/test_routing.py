@@ -1,4 +1,4 @@
-"""Key to shard, as Redis Cluster does it."""
+"""Tests that key-to-shard routing matches Redis Cluster."""
 
 import pytest
 

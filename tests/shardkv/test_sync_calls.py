@@ -1,4 +1,4 @@
-"""The calls of the blocking store are those of the asyncio one: types, words and behaviour."""
+"""Tests that the blocking API matches the asyncio API in types, docstrings and behavior."""
 
 import inspect
 import re

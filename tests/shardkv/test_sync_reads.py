@@ -1,4 +1,4 @@
-"""Reads, sessions and lists of the blocking store, embedded: what a script writes."""
+"""Tests for reads, sessions and listings in the blocking API, on an embedded store."""
 
 from itertools import islice
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A signal's handler that asks the store, while the main thread waits for the store's answer."""
+"""Tests for a signal handler that calls the store while the main thread is blocked in a call."""
 
 import subprocess
 import sys

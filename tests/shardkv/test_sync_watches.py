@@ -1,4 +1,4 @@
-"""Watches of the blocking store, embedded: what a script writes, and how it is left."""
+"""Tests for using and stopping watches in the blocking API, on an embedded store."""
 
 import signal
 import threading

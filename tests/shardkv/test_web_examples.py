@@ -1,4 +1,4 @@
-"""The examples for web frameworks, in the real frameworks, on a store in this process."""
+"""Tests for the web framework examples, using the real frameworks and an embedded store."""
 
 import importlib
 import sys

@@ -1,4 +1,4 @@
-"""Nobody's death leaves a key locked for long: a client stops after each step of a transaction."""
+"""Tests that no key stays locked for long when a client dies after any step of a transaction."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Money moves between 100 accounts of two groups, while everything fails: the sum never changes."""
+"""Tests that transfers among 100 accounts in two groups preserve the total under all faults."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Nodes restart with each other's IP addresses while name resolution is stale."""
+"""Tests for nodes that restart with each other's IP addresses while name resolution is stale."""
 
 import asyncio
 

@@ -1,5 +1,7 @@
-"""Backups in the simulator: cuts of a cluster whose shards move and whose nodes crash, each one
-consistent or none; and a new cluster that is planted from one."""
+"""Tests for backup and restore in the simulator.
+
+A backup taken during shard migrations and node crashes must either be consistent or fail.
+"""
 
 import asyncio
 from random import Random

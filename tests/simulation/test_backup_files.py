@@ -1,4 +1,4 @@
-"""A backup that is taken while files are written, replaced and deleted has them whole."""
+"""Tests that a backup contains only complete files despite concurrent writes and deletes."""
 
 import asyncio
 from random import Random

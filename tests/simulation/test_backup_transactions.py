@@ -1,4 +1,4 @@
-"""Backups beside transactions over several groups: each is in a backup whole, or not at all."""
+"""Tests that a backup contains either all or none of a concurrent cross-group transaction."""
 
 import asyncio
 from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""Transactions over two groups that travel together: none harms the others in its frame."""
+"""Tests that cross-group transactions that share a frame do not interfere with each other."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A client's cache of a simulated cluster: what it saves, and how old its answers may be."""
+"""Tests for the client-side cache on a simulated cluster: saved reads and staleness limits."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""A campaign tells of every run that it played."""
+"""Tests that a simulation campaign reports every run that it executed."""
 
 import multiprocessing
 import re

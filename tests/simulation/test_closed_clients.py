@@ -1,4 +1,4 @@
-"""Who closes a client is told what is known of the transactions that it had begun."""
+"""Tests for the outcome reported for in-flight transactions when their client is closed."""
 
 import asyncio
 

@@ -1,8 +1,8 @@
-"""A whole cluster under faults and changes of configuration, from seeds; and what it was made for.
+"""Seeded tests of a complete simulated cluster under faults and configuration changes.
 
-Each seed is a run of some seconds of virtual time: a controller and three groups on six nodes, six
-clients, crashes and power cuts, partitions, losses, slow disks, joins, leaves and moves. A failure
-shows its seed and how to play it again.
+Each seed runs a controller, three groups, six nodes and six clients for a few seconds of virtual
+time, with crashes, power failures, partitions, message loss, slow disks, joins, leaves and moves. A
+failure prints its seed and the command to replay it.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""How the harness heals a cluster: who lives on, and who makes the replicas that are missing."""
+"""Tests for how the harness repairs a cluster: choosing survivors and creating missing replicas."""
 
 import asyncio
 

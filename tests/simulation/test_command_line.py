@@ -1,4 +1,4 @@
-"""`python -m simulator` and `python -m labs simulate` are the same command."""
+"""Tests that `python -m simulator` and `python -m labs simulate` are equivalent."""
 
 import json
 import subprocess

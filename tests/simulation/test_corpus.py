@@ -1,4 +1,4 @@
-"""The seeds that found something, played again, and the file that keeps them."""
+"""Tests that replay the seeds that have found bugs, and tests for the corpus file format."""
 
 from pathlib import Path
 

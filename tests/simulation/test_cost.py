@@ -1,11 +1,12 @@
-"""What an operation costs, counted and not timed: a floor that no noise of a machine moves.
+"""Regression tests for the cost of an operation, counted rather than timed to avoid noise.
 
-A simulated cluster of three nodes and one group, 100 operations in flight, one clerk. Counted are
-messages between processes, synced batches, and calls of functions of ours, which virtual time and a
-seed make the same on every machine. What a message, a sync and a call cost is the machine's affair;
-that there are not more of them an operation than there were is ours. A bound that a change exceeds
-for a good reason is raised with the reason in the commit; one that a change made too wide is
-lowered with it (each stands some 15 % above what was counted).
+A simulated cluster has three nodes, one group and one client with 100 operations in flight. The
+tests count messages between processes, synced batches and calls to our own functions. Virtual time
+and a fixed seed make these counts the same on every machine.
+
+Each limit is about 15% above the measured count. If a change exceeds a limit for a good reason,
+raise it and give the reason in the commit message. If a change reduces a count, lower its limit in
+the same commit.
 """
 
 import asyncio

@@ -1,4 +1,6 @@
-"""Cordons and drains in virtual time, with the production commands, healer and admin service."""
+"""Tests for cordons and drains in virtual time, with the real commands, healer and admin
+service.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine

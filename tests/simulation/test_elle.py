@@ -1,4 +1,6 @@
-"""The file of transactions has all that a stranger needs to judge them, as Elle reads it."""
+"""Tests that the exported transaction history, in Elle's format, suffices for an external
+checker.
+"""
 
 import re
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""A shard forgets sessions, as it does when it has too many: its clients go on under others."""
+"""Tests that clients continue with new sessions after a shard evicts theirs."""
 
 import asyncio
 

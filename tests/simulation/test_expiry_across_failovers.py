@@ -1,6 +1,6 @@
-"""What must grow old does so whoever leads: leaders are killed every few minutes, for hours.
+"""Tests that old state still expires when leaders are killed every few minutes for hours.
 
-All patience here is a tenth of what it is, and so is the time between two kills.
+All timeouts, and the interval between kills, are scaled down by a factor of 10.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The write outage that a client sees when a node is killed, in virtual time."""
+"""Tests for the write outage that a client sees when a node is killed, in virtual time."""
 
 import asyncio
 

@@ -1,4 +1,8 @@
-"""The faults do what they say, and no more: damage within the atlas, drift, topologies, points."""
+"""Tests that injected faults have exactly their intended effects.
+
+They cover corruption within the limits of the fault atlas, clock drift, topologies and fault
+points.
+"""
 
 import asyncio
 from random import Random

@@ -1,8 +1,7 @@
-"""Shard moves and clients that went wrong in the field, played on simulated clusters of this store.
+"""Tests based on shard migration and client bugs in other systems, run on simulated clusters.
 
-One named test a bug; each docstring says where it was and what happened there. The watchers of the
-simulator (S1 to S9, C3, R1 to R18) look on, and each test is played with this code broken too: it
-must notice.
+Each test's docstring cites the bug and describes it. The simulator checks invariants S1 to S9, C3
+and R1 to R18. Each test also runs with the corresponding safeguard broken, and must then fail.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Files of any size on a simulated cluster: nodes crash, time passes, and a backup is taken."""
+"""Tests for large files on a simulated cluster, with node crashes, expiry and backups."""
 
 import asyncio
 from random import Random

@@ -1,8 +1,9 @@
-"""Seeds that nobody has played: drawn from the commit, so whoever plays the same commit plays the
-same ones. One that fails has found something: it goes to the corpus with its cause.
+"""Tests that run new simulation seeds, derived from the commit so that they are reproducible.
 
-`make test` plays them for SIM_SECONDS on each of two cores, in a process of their own beside the
-other tests; `make fresh-sim` plays them alone. A run of pytest by hand plays a few.
+Add a failing seed to the corpus, together with its cause.
+
+`make test` runs seeds for SIM_SECONDS on each of two cores, in a separate process alongside the
+other tests. `make fresh-sim` runs only these seeds. Invoking pytest directly runs just a few.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Feature levels: where new clusters and groups start, when levels rise, and what holds them."""
+"""Tests for feature levels: initial levels, when levels rise, and what blocks an upgrade."""
 
 import asyncio
 from collections.abc import Callable, Mapping

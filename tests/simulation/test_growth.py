@@ -1,4 +1,4 @@
-"""Nodes join a cluster that writes, and get their share by themselves, whoever dies meanwhile."""
+"""Tests for automatic scale-out under write load and node failures."""
 
 import asyncio
 from collections import Counter

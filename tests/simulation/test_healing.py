@@ -1,7 +1,7 @@
-"""A cluster that mends itself, in virtual time: nodes die, return, flap, are cut off, stand still.
+"""Tests for self-healing in virtual time, as nodes die, return, flap, pause or are partitioned.
 
-The invariants of Raft and of the store watch every run (R11 among them: one uncommitted change of
-members at a time); what is asked for here is that the right thing is done, and no more than that.
+Every run checks the Raft and store invariants, including R11 (at most one uncommitted membership
+change). The tests assert that the healer takes the necessary actions and no others.
 """
 
 import asyncio

@@ -1,5 +1,4 @@
-"""What a hinted write may supersede: the rule in `shardkv/hinted_handoff/writes.py`, case by
-case."""
+"""Tests for each case of what a hinted write may supersede (`shardkv/hinted_handoff/writes.py`)."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Hinted writes under combined faults: failovers, late requests, locks and full disks."""
+"""Tests for hinted writes under combined faults: failovers, late requests, locks and full disks."""
 
 import asyncio
 

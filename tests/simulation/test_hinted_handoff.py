@@ -1,6 +1,8 @@
-"""Nodes keep writes while a majority is away: runs in which every value is accounted for, and
-stories that runs seldom come to. `tests/scorecard/hinted_handoff.py` breaks what they are to
-notice."""
+"""Tests for hinted handoff while a quorum is unavailable.
+
+Random runs check that every value is accounted for, and scripted scenarios cover rare cases.
+`tests/scorecard/hinted_handoff.py` has the mutations that these tests must detect.
+"""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""Long polls follow a new leader promptly when the old one hangs without closing connections."""
+"""Tests that long polls promptly follow a new leader when the old one hangs with open
+connections.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Known bugs, put into the parts: what a healed cluster must come to does not go unwatched."""
+"""Mutation tests for the invariants that a cluster must satisfy after its faults are healed."""
 
 import asyncio
 from collections.abc import Iterator, Sequence

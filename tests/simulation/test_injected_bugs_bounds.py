@@ -1,4 +1,4 @@
-"""Known bugs, put into the parts: what is promised of time, of bounds and of service is watched."""
+"""Mutation tests for the invariants on timing, resource limits and availability."""
 
 import asyncio
 from collections.abc import Callable

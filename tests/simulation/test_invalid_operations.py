@@ -1,4 +1,4 @@
-"""An invalid operation fails alone, whatever shares its frame."""
+"""Tests that an invalid operation does not fail the other operations in its frame."""
 
 import asyncio
 from typing import Any, NoReturn

@@ -1,4 +1,6 @@
-"""The table defines every id that the program prints, and the watchers bite."""
+"""Tests that the invariant table defines every printed ID and that the checkers detect
+violations.
+"""
 
 import ast
 import json

@@ -1,4 +1,4 @@
-"""Groups of the same nodes are led from one of them, and stay together when that one goes."""
+"""Tests that groups on the same nodes keep their leaders colocated, including after a failover."""
 
 import asyncio
 from collections import Counter

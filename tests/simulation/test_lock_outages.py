@@ -1,7 +1,7 @@
-"""Locks and leases while nobody answers, or answers late: what they outlive, and what they do not.
+"""Tests for which outages and delays locks and leases survive.
 
-One outage follows the other, of all lengths below the ttl and at all moments between two renewals.
-Another client waits for the lock all the time.
+The tests run consecutive outages of every length below the TTL, starting at every offset between
+two renewals. Another client waits for the lock throughout.
 """
 
 import asyncio

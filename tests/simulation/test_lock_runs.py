@@ -1,4 +1,4 @@
-"""K4 and K5: clients take turns by a lock while much goes wrong; and what locks must not lack."""
+"""Tests for lock invariants K4 and K5 under contention and faults, including mutation tests."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final

@@ -1,4 +1,4 @@
-"""Locks of a simulated cluster: who gets them, and what becomes of them when things fail."""
+"""Tests for lock acquisition and failure handling on a simulated cluster."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

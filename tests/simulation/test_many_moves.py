@@ -1,4 +1,4 @@
-"""A group leaves and joins a hundred times, and every key is where it is looked for."""
+"""Tests that every key remains readable after a group leaves and rejoins 100 times."""
 
 import asyncio
 

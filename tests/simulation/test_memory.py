@@ -1,4 +1,4 @@
-"""A campaign plays thousands of runs in one process."""
+"""Tests that finished runs are freed, because a campaign executes thousands in one process."""
 
 import gc
 

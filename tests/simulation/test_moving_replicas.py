@@ -1,7 +1,7 @@
-"""Replicas moved by operators in virtual time: they are cut off, nodes crash, clients go on.
+"""Tests for replica moves in virtual time, with interrupted operators, crashes and client load.
 
-The very planner, operator, admin service and clerk of production; the invariants of Raft and of the
-store watch every run, and what the clients saw must be linearizable.
+The tests use the production planner, operator, admin service and client. Every run checks the Raft
+and store invariants, and the client history must be linearizable.
 """
 
 import asyncio

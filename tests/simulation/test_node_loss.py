@@ -1,4 +1,4 @@
-"""Clusters that mend themselves, under every other kind of fault: runs with the fault `death`."""
+"""Tests for self-healing after permanent node loss (the `death` fault) under all other faults."""
 
 from dataclasses import replace
 

@@ -1,9 +1,10 @@
-"""A store that was asked for more than it could do, and serves again once that is over (L10).
+"""Tests that the store recovers after an overload ends (L10).
 
-Simulated seed 950000061: five times the clients over slow disks, each impatient. When they had gone
-their clerks went on for ever to ask for sessions that no write waited for, each time an entry in
-the log; and a group that had been asked for six times what it could do went on doing it, for
-nobody, half a minute long. Writes of those who were left were never answered, reads always.
+Seed 950000061 found the original bugs, with slow disks and five times the usual number of clients,
+all with short timeouts. After the callers had left, their clients kept requesting sessions that no
+write needed, and each request added a log entry. A group that had received six times its capacity
+spent 30 seconds on abandoned requests. The remaining clients could read, but their writes never
+completed.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""What a simulated run shows: who is cut off from whom, planted bugs, and the same story."""
+"""Tests for the report of a simulated run: partitions, injected bugs and an unchanged trace."""
 
 import re
 

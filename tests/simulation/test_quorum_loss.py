@@ -1,5 +1,7 @@
-"""A group loses its majority, or all of itself, and operators go on from what is left: with every
-invariant watched, and what is lost held against what the plan said."""
+"""Tests for recovery after a group loses its quorum or all its replicas.
+
+Every invariant is checked, and the actual data loss is compared with the recovery plan.
+"""
 
 import asyncio
 from collections import Counter

@@ -1,7 +1,8 @@
-"""When a majority is lost, in the simulator: recovered from the longest survivor, or given up.
+"""Tests for recovering a group from its most up-to-date survivor, or abandoning it.
 
-What the invariants of Raft and of shards forbid happens here on purpose: committed entries are
-lost, a gid means another group. So nobody watches for them; what is judged is what clients saw.
+Recovery deliberately violates the Raft and shard invariants: committed entries are lost, and a GID
+refers to a different group. These simulations therefore disable those checks and verify only what
+clients observe.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""`ctl recover` keeps node states, and is not misled by a node at a dead node's address."""
+"""Tests that `ctl recover` preserves node states and handles reuse of a dead node's address."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""A controller that remembers wishes for copies is recovered as safely as one that does not."""
+"""Tests that replication factor records do not affect the safety of controller recovery."""
 
 import asyncio
 

@@ -1,6 +1,9 @@
-"""A group loses its majority in the midst of transactions over groups, and goes on without its
-newest entries: half of a transfer may be gone with them. What is left is settled by what the homes
-still know, no key stays locked, and from then on all transfers are whole again."""
+"""Tests for recovery from quorum loss during cross-group transactions.
+
+The recovered group lacks its newest entries, so half of a transfer may be lost. The remaining
+participants must be resolved from the outcomes that the home shards still have, no key may stay
+locked, and all later transfers must be atomic.
+"""
 
 import asyncio
 

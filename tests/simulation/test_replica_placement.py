@@ -1,4 +1,4 @@
-"""Copies stay in different zones through outages and operators' commands, and the operator wins."""
+"""Tests that replicas stay spread across zones through outages, unless an operator overrides it."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Copies come with the nodes, in virtual time: up to the wished number, and never against it."""
+"""Tests that groups gain replicas as nodes join, up to the replication factor, in virtual time."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Snapshots over groups of keys that others write all the time."""
+"""Tests for cross-group snapshot reads of keys that are written continuously."""
 
 import asyncio
 from collections.abc import Sequence

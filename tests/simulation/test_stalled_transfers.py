@@ -1,4 +1,4 @@
-"""Copies whose other end is down: they hold up nobody else."""
+"""Tests that a shard transfer whose peer group is down blocks no other work."""
 
 import asyncio
 from typing import Any

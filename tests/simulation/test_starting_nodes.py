@@ -1,4 +1,4 @@
-"""What a node says before its replicas run."""
+"""Tests for a node's responses before its replicas have started."""
 
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run

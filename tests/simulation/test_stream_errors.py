@@ -1,4 +1,4 @@
-"""Permanent errors end a stream with their reason; transient ones are retried and forgotten."""
+"""Tests that permanent errors end a stream with their reason, and transient ones are retried."""
 
 import asyncio
 from collections.abc import Iterable

@@ -1,4 +1,4 @@
-"""What transactions cost in virtual time, where no processor is ever busy: steps, and waiting."""
+"""Tests for the round trips and latency of transactions in virtual time, where CPU time is free."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

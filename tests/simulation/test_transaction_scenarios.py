@@ -1,9 +1,9 @@
-"""Transactions over two groups, told step by step: somebody dies, stops or moves at the worst time.
+"""Scripted tests for cross-group transactions with crashes, pauses and moves at critical steps.
 
-The account `a` lies with group 1, `b` with group 2; a client moves money from one to the other, and
-whoever is named in a story goes away right after a step of that. Then another client must find all
-of the transfer or nothing of it, soon, and no key locked. The map watches throughout
-(`simulator/transaction_map.py`).
+Account `a` is in group 1 and account `b` is in group 2. A client transfers money between them, and
+the component named in the scenario fails right after one of the steps. Another client must then
+promptly see either all of the transfer or none of it, with no key left locked. The reference map
+(`simulator/transaction_map.py`) checks every step.
 """
 
 import asyncio

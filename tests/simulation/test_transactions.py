@@ -1,4 +1,6 @@
-"""Transactions of simulated clusters: whole and once, whatever goes wrong; and older nodes."""
+"""Tests that transactions are atomic and applied once under simulated faults and with older
+nodes.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence

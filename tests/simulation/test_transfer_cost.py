@@ -1,4 +1,4 @@
-"""Shard transfers validate each chunk once per replica, and batch chunks only on idle nodes."""
+"""Tests that shard transfers validate each chunk once per replica and batch only on idle nodes."""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""Keys that end, on simulated clusters: none too early, all in the end, whatever goes wrong."""
+"""Tests that keys expire eventually, and never early, under simulated faults."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping

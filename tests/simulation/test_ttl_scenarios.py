@@ -1,6 +1,8 @@
-"""Keys that end, told in steps: each story is about a moment that chance comes to too seldom. The
-judge watches (`simulator/ttl_checker.py`); `tests/scorecard/coordination.py` breaks the rule
-that each is about."""
+"""Scripted tests for TTL edge cases that random runs rarely reach.
+
+`simulator/ttl_checker.py` checks each scenario, and `tests/scorecard/coordination.py` has a
+mutation for the rule that each one covers.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine

@@ -1,4 +1,4 @@
-"""The replicas of a group are compared while clients write and shards move, in virtual time."""
+"""Tests for replica verification during writes and shard migrations, in virtual time."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine

@@ -1,5 +1,8 @@
-"""Watches whose bounds are so small that some seconds reach all of them, while shards move, leaders
-fail and hours pass. Whatever happens, all is soon told, and in order."""
+"""Tests for watches with limits so small that a few seconds of activity reach all of them.
+
+Shards migrate, leaders fail and hours pass. Every change must still be delivered promptly and in
+order.
+"""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""K6, in whole runs of the simulator; and that it notices what watches must not lack."""
+"""Tests for watch invariant K6 in full simulator runs, including mutation tests."""
 
 from collections.abc import Callable, Iterable, Sequence
 

@@ -1,4 +1,4 @@
-"""Watches of a simulated cluster: what they tell, and what becomes of them when things fail."""
+"""Tests for watch events and failure handling on a simulated cluster."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Reads on any replica, sessions and lists of a simulated cluster: one story for each claim."""
+"""Tests for each guarantee of replica reads, sessions and listings, on a simulated cluster."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Gives a cluster of real processes users, by the commands that an operator types."""
+"""Helpers that enable authentication and add users on a real cluster, through the CLI."""
 
 from pathlib import Path
 

@@ -1,7 +1,7 @@
-"""Mistakes in somebody's Raft: `docs/examples/compact_raft.py` with one place changed in each.
+"""Buggy Raft implementations, each made by changing one place in `docs/examples/compact_raft.py`.
 
-The ids are those of tests/scorecard/README.md, where our own Raft has the same safeguards; s rows
-are mistakes that only a program with `await`s can make.
+The IDs match those in tests/scorecard/README.md, which lists the same safeguards for our own Raft.
+IDs that start with `s` are bugs that only a program with `await`s can have.
 """
 
 from dataclasses import dataclass

@@ -1,7 +1,8 @@
-"""Small cores in a chosen state, and what they say, in few words.
+"""Concise builders for Raft cores in a given state, and for their output.
 
-`log_of("1 1 2")` is a log of three entries with these terms; `core(...)` a replica; `effects(core)`
-plays a driver whose disk is instant. Tests compare whole outputs.
+`log_of("1 1 2")` builds a log of three entries with those terms, and `core(...)` builds a replica.
+`effects(core)` acts as a driver whose disk writes complete instantly. Tests compare the full
+output.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Certificates for tests, made by openssl: a CA, what it signs, and what is wrong with it."""
+"""Generates a test CA and valid or deliberately invalid certificates with openssl."""
 
 import subprocess
 import time

@@ -1,8 +1,8 @@
-"""One group under a nemesis: real hosts on the simulated network and disk, all drawn from a seed.
+"""Seeded fault injection for one group of real hosts on the simulated network and disk.
 
-A run draws its knobs and a subset of the faults (so that most runs omit many), grows a group, lets
-clients and an operator work while the nemesis does its worst, then heals and demands that the
-members agree. `Oracle` watches every step.
+Each run picks its parameters and a subset of the faults, so most runs omit many of them. It
+bootstraps a group and runs clients and an operator while a nemesis injects faults. It then heals
+the faults and requires the members to converge. `Oracle` checks every step.
 """
 
 import asyncio

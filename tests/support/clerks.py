@@ -1,4 +1,4 @@
-"""A clerk with groups that have no consensus, in virtual time."""
+"""Provides a client connected to fake groups without Raft, in virtual time."""
 
 from collections.abc import Awaitable, Callable
 from random import Random

@@ -1,4 +1,4 @@
-"""A controller of several replicas on the simulated network and disk, and clients of it."""
+"""Provides a replicated controller and its clients on the simulated network and disk."""
 
 from collections.abc import Sequence
 

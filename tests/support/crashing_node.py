@@ -1,9 +1,9 @@
-"""`shardkv`, whose node ends by kill -9 the moment its state machine takes a step of a hand-over.
+"""A test build of `shardkv` whose node dies by kill -9 when it applies a shard migration step.
 
-`TEST_DOOM` names a directory. As soon as a node that leads a group applies a command of a kind, and
-a file of the kind's and the group's name is there (`freeze-1`), it takes the file away and is gone:
-after the step is committed, before its rows are stored and before anybody was answered. So each
-doom strikes one node, once. A program for tests; nothing else differs.
+`TEST_DOOM` names a directory of trigger files, each named after a command type and a group (such as
+`freeze-1`). When the group's leader applies a matching command, it deletes the file and dies. This
+happens after the step is committed, but before its rows are stored or any reply is sent. Each file
+therefore kills exactly one node once. The program is otherwise unchanged.
 """
 
 import os

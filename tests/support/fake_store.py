@@ -1,7 +1,7 @@
-"""Groups without consensus, for a clerk to talk to: the real state machine, one copy a group.
+"""Fake groups for client tests, each with one instance of the real state machine and no Raft.
 
-A call takes 1 ms there and 1 ms back in virtual time. A test bends single calls by `fates`, and
-configurations by `configure`.
+A call takes 1 ms of virtual time in each direction. Tests inject faults into individual calls with
+`fates`, and change configurations with `configure`.
 """
 
 import asyncio

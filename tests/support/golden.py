@@ -1,13 +1,13 @@
-"""Golden traces: commands, `----`, what they printed, comments that teach.
+"""Golden trace files, which contain commands, `----`, the expected output and comments.
 
-    # A comment stays where it is.
+    # Comments are preserved.
     campaign 1
     ----
     sync  1: term=1 vote=1
 
-`replay(text, run)` runs every block and returns the text with the outputs that it gave; a test
-compares it with the file, and with UPDATE_TRACES=1 in the environment writes it back for review.
-Format after cockroachdb/datadriven.
+`replay(text, run)` runs every block and returns the text with the actual output. A test compares
+that text with the file, or writes it back for review if UPDATE_TRACES=1 is set. The format is based
+on cockroachdb/datadriven.
 """
 
 import os

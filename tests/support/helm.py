@@ -1,8 +1,8 @@
-"""Play Helm and Kubernetes for one release of the chart, with processes as pods.
+"""Emulates Helm and Kubernetes for one release of the chart, with processes as pods.
 
 Helm's own library renders the chart. The commands, variables, mounts, probes and hooks are taken
 from its output. As in Helm, a rollback reuses the manifests and hooks of the target revision.
-Unlike Kubernetes, nothing restarts a pod that exits, and `minReadySeconds` is not waited for.
+Unlike Kubernetes, the emulator does not restart a pod that exits or wait for `minReadySeconds`.
 """
 
 import http.client

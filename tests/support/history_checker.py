@@ -1,18 +1,18 @@
-"""Judges what clients saw of a real cluster. Shares no line with the store or with its simulator.
+"""Checks the client history of a real cluster. Shares no code with the store or the simulator.
 
-A history is a list of `Operation`s, in no particular order. Linearizability is local, so each key
-is judged by itself, as one of two kinds:
+A history is an unordered list of `Operation`s. Linearizability is a local property, so each key is
+checked separately, as one of two types:
 
-- *Lists*: keys that are only appended to and read; each element is unique. The final read is the
-  order, and everything is decided against it: every acknowledged append exactly once, unknown ones
-  at most once, failed ones never, each client's order kept, reads and answers in step with the
-  clocks, and an append's version is its place in the list.
-- *Registers*: keys that are put, conditionally put, deleted and read; each value is unique. Wing
-  and Gong's search with Lowe's memory of configurations, and, on whatever length of history, what
-  versions must fulfil: one value a version, never backwards in time, and a conditional put is done
-  at the version that it expects and at no other.
+- *Lists* are keys that are only appended to and read, with unique elements. The final read defines
+  the order. Each acknowledged append must appear exactly once, each append with an unknown outcome
+  at most once, and failed appends never. Each client's order must be preserved, reads and responses
+  must be consistent with real time, and an append's version must be its position in the list.
+- *Registers* are keys that are put, conditionally put, deleted and read, with unique values. They
+  are checked with Wing and Gong's search and Lowe's memoization. Version rules are also checked on
+  histories of any length: each version has one value, versions never decrease over time, and a
+  conditional put succeeds only at its expected version.
 
-A search that uses up its steps raises `Undecided`, which is no verdict of "fine".
+A search that exhausts its step budget raises `Undecided`, which does not count as a pass.
 """
 
 from collections import Counter

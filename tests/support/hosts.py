@@ -1,4 +1,4 @@
-"""A few nodes that run real hosts on the simulated network and disk, in virtual time."""
+"""Provides nodes that run real Raft hosts on the simulated network and disk, in virtual time."""
 
 import asyncio
 from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""HTTP without sockets: a node's door on a simulated cluster, asked in virtual time."""
+"""Helpers that call a node's HTTP API without sockets, on a simulated cluster in virtual time."""
 
 import asyncio
 import json

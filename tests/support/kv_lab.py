@@ -1,4 +1,4 @@
-"""What the key/value labs' tests ask of their `play` fixture (`tests/labs/kvraft/conftest.py`)."""
+"""The interface of the key/value labs' `play` fixture (`tests/labs/kvraft/conftest.py`)."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol

@@ -1,4 +1,4 @@
-"""What the single-server labs' tests ask of their `play` fixture."""
+"""The interface of the single-server labs' `play` fixture."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol

@@ -1,8 +1,8 @@
-"""Users on our own protocol in a simulated cluster, whose network knows nobody.
+"""Adds users to the native protocol in a simulated cluster, whose network has no authentication.
 
-Each call of such a client passes the judge of a real node's port, as `labrpc/grpc/server_stream.py`
-has it pass: before it is answered, and once more if the users have changed meanwhile. A node that
-serves `stands for METHOD` answers by that in the place of the method's own handler.
+Each call passes through a real node's authorizer, as in `labrpc/grpc/server_stream.py`: once before
+it is handled, and again if the users have changed in the meantime. If a node serves `stands for
+METHOD`, that handler replaces the method's own.
 """
 
 import asyncio

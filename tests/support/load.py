@@ -1,4 +1,4 @@
-"""Clients of a real cluster, all at once, and what each of them was told and when."""
+"""Runs concurrent clients against a real cluster and records each response and its timing."""
 
 import asyncio
 from contextlib import AsyncExitStack, suppress

@@ -1,4 +1,4 @@
-"""A MapReduce job on real processes, each in the job's own directory."""
+"""Runs a MapReduce job on real processes, in a separate directory for each job."""
 
 import subprocess
 import sys

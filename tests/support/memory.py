@@ -1,4 +1,4 @@
-"""How much memory an object holds, for tests of what servers keep."""
+"""Measures the memory that an object retains, for tests of server memory usage."""
 
 import gc
 import sys

@@ -1,4 +1,4 @@
-"""Rows in memory, for tests of state machines."""
+"""In-memory row storage for state machine tests."""
 
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence

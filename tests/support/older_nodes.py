@@ -1,4 +1,4 @@
-"""Make simulated nodes answer as an older version does."""
+"""Makes simulated nodes respond like an older version."""
 
 from collections.abc import Callable
 

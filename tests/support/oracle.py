@@ -1,15 +1,29 @@
-"""What must hold of one group at each step, whoever runs it: an all-knowing witness.
+"""Checks the invariants of one Raft group at every step, with full visibility of all replicas.
 
-The oracle stands outside: it sees each message as it leaves a node, each batch as it becomes
-durable, each entry as it is applied, and the cores after every turn. It compares them with each
-other and with what a power cut at this very moment would leave. A violation is noted, not raised,
-because an exception inside a turn would only stop the replica; `check` raises.
+The oracle observes each message as it leaves a node, each batch as it becomes durable, each entry
+as it is applied, and the cores after every processing round. It compares them with each other and
+with the state that a power failure at that moment would leave. Violations are recorded and raised
+later by `check`, because an exception during a round would only stop the replica.
 
-Invariants by the names of the project's list: R1 one leader a term, R2 and R12 term and vote, R3
-log matching, R4 a leader never cuts its log, R5 a new leader holds what was committed, R6 one
-sequence, R7 order of the marks, R8 nothing committed is lost, R9 durable before send, R10 the
-commit rule, R11 members, R14 fresh reads, R16 transfers end, R17 who may send what, R18 a start
-finds what was durable, C3 nothing happens twice, C4 clients are told the truth.
+It checks these invariants:
+
+- R1: There is at most one leader per term.
+- R2, R12: The rules for terms and votes hold.
+- R3: Logs match.
+- R4: A leader never truncates its log.
+- R5: A new leader has all committed entries.
+- R6: All replicas apply the same sequence.
+- R7: A replica's log indexes (such as commit and applied) are correctly ordered.
+- R8: No committed entry is lost.
+- R9: State is durable before a message that depends on it is sent.
+- R10: The commit rule holds.
+- R11: The rules for membership changes hold.
+- R14: Reads are not stale.
+- R16: Leadership transfers terminate.
+- R17: A replica sends only the messages that its role allows.
+- R18: A restart finds all durable state.
+- C3: No command is applied twice.
+- C4: Replies to clients are accurate.
 """
 
 from collections import Counter

@@ -1,8 +1,8 @@
-"""Nodes as containers run them: environment only, names instead of addresses, a read-only root.
+"""Runs nodes like containers, with environment-only settings, host names and a read-only root.
 
-Where the machine allows it (root, `ip netns`, bridges) each node has a network namespace of its own
-on one bridge, with its names in /etc/netns/NAME/hosts, and a mount namespace in which all but its
-volume is read-only. Elsewhere (`why_not`) they are plain processes on loopback.
+If the machine allows it (root, `ip netns`, bridges), each node gets its own network namespace on a
+shared bridge, with host names in /etc/netns/NAME/hosts, and a mount namespace in which only its
+volume is writable. Otherwise (see `why_not`), nodes are plain processes on loopback.
 """
 
 import functools

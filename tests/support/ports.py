@@ -1,9 +1,9 @@
-"""Ports for the nodes that a test starts.
+"""Allocates ports for the nodes that a test starts.
 
-They lie below the range from which the system gives ports to outgoing connections, so no connection
-takes one while its node is down. And a hundred of them at a time belong to one process: it holds a
-lock on a file of that name for as long as it lives. So tests that run side by side, in workers or
-in two checkouts, never choose the same ones.
+The ports are below the ephemeral range, so an outgoing connection cannot take one while its node is
+down. A process reserves them in blocks of 100 by holding a lock on the block's file until it exits.
+Tests that run concurrently, in different workers or checkouts, therefore never choose the same
+ports.
 """
 
 import fcntl

@@ -1,7 +1,7 @@
-"""Real clusters of real processes: started, watched, hurt and always cleaned up.
+"""Starts and monitors clusters of real processes, injects faults, and always cleans up.
 
-Everything is waited for by looking again until a deadline, never by sleeping and hoping. A process
-is ours if its command line names our directory; only those are ever sent a signal.
+All waits poll until a deadline instead of sleeping for a fixed time. Signals are sent only to
+processes whose command line contains the test's directory.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Says now and then how far a run of the tests is, and which ones take long."""
+"""Periodically reports the progress of a test run and which tests are slow."""
 
 import threading
 import time

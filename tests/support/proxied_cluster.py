@@ -1,4 +1,4 @@
-"""A real cluster whose nodes speak to each other through proxies that can be hurt."""
+"""Provides a real cluster whose nodes communicate through fault-injecting proxies."""
 
 import asyncio
 import json

@@ -1,7 +1,7 @@
-"""`shardkv`, whose connections to other nodes go through proxies: a program for tests.
+"""A test build of `shardkv` that connects to other nodes through proxies.
 
-`TEST_DIAL` maps addresses to those that are dialled in their place, as JSON. Nothing else differs:
-members, configurations and the node's own ports are what they are without it.
+`TEST_DIAL` is a JSON object that maps each address to the address to dial instead. Memberships,
+configurations and the node's own ports are unchanged.
 """
 
 import json

@@ -1,8 +1,8 @@
-"""A TCP proxy for each way from one node to another: what hurts a link without root.
+"""A TCP proxy for each direction between two nodes, to inject network faults without root.
 
-A node writes only to connections that it dialled itself, so what is done to the connections from A
-to B is done to what A says to B, and B's answers, which travel on B's own, are left alone: a link
-cut one way. `proxied_node.py` sends each node's connections through the proxies of its links.
+A node writes only to connections that it opened itself. A fault on the connections from A to B
+therefore affects only A's messages to B, and not B's replies, which use B's own connections. This
+allows one-way partitions. `proxied_node.py` routes each node's connections through its proxies.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""What the raft lab's tests ask of their `play` fixture (`tests/labs/raft/conftest.py`)."""
+"""The interface of the Raft lab's `play` fixture (`tests/labs/raft/conftest.py`)."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol

@@ -1,11 +1,12 @@
-"""A small cluster of cores in one heap of events: faults from a seed, invariants at each step.
+"""A discrete-event simulator for Raft cores, with seeded faults and invariant checks at each step.
 
-Only the pure core is real; the disk, network and driver are the simplest that keep the law of
-effects (`raft/core/ready.py`). Invariants by their numbers: R1 to R7, R9 to R14, R17.
+Only the pure core is real. The disk, network and driver are minimal implementations of the effect
+ordering rules in `raft/core/ready.py`. The simulator checks R1 to R7, R9 to R14, and R17.
 
-A run's bounds are drawn from its seed, many of them so small that it comes to them all the time. As
-in a busy loop, several inputs may come in before what follows from them is handed out. And messages
-of every kind come again at any time, long after what they belonged to was given up.
+A run's limits are derived from its seed, and many are so small that the run reaches them
+constantly. As in a busy event loop, a core may receive several inputs before its effects are
+collected. Messages of every type may be redelivered at any time, long after their operation was
+abandoned.
 """
 
 import heapq

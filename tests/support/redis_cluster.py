@@ -1,4 +1,4 @@
-"""Gateways of the Redis protocol before a simulated cluster, and their clients."""
+"""Provides Redis gateways in front of a simulated cluster, and clients for them."""
 
 import asyncio
 from collections import deque

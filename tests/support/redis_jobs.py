@@ -1,9 +1,9 @@
-"""Programs of others that speak the Redis protocol, each with a small job.
+"""Runs a small job through each of several third-party Redis libraries.
 
-    python -m tests.support.redis_jobs work NAME      does jobs until it is ended
-    python -m tests.support.redis_jobs ask NAME 100   asks for so many, and checks each result
+    python -m tests.support.redis_jobs work NAME      processes jobs until it is stopped
+    python -m tests.support.redis_jobs ask NAME 100   submits 100 jobs and checks each result
 
-`JOBS_URL` is the gateway. Each job that is done adds its number to the file `JOBS_FILE`.
+`JOBS_URL` is the gateway's URL. Each completed job appends its number to the file `JOBS_FILE`.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""Commands of the Redis protocol on rows in memory, and answers as one reads them."""
+"""Runs Redis commands on in-memory rows and decodes the replies into a readable form."""
 
 from collections.abc import Iterator
 from typing import Any

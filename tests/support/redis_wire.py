@@ -1,4 +1,4 @@
-"""A client of the Redis protocol that shows answers as they are, and a real server beside ours."""
+"""Provides a Redis client that exposes raw replies, and a real Redis server for comparison."""
 
 import asyncio
 import shutil

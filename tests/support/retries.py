@@ -1,8 +1,9 @@
-"""The pytest plugin of the `*-again` make targets, which rerun the tests that have just failed.
+"""The pytest plugin for the `*-again` make targets, which rerun the tests that have just failed.
 
 A busy machine can make a test of real processes or sockets time out, so such a test is marked
-`retryable` and gets a second attempt. Any other test is deterministic. If one of those has failed,
-the plugin ends the run before any test starts, so that a second attempt cannot hide the failure.
+`retryable` and gets a second attempt. All other tests are deterministic. If one of those has
+failed, the plugin ends the run before any test starts, so that a second attempt cannot hide the
+failure.
 """
 
 import pytest

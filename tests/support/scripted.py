@@ -1,4 +1,4 @@
-"""The cluster of cores (`tests/support/raft_sim.py`) under a script instead of a nemesis."""
+"""Drives the cluster in `tests/support/raft_sim.py` from a script instead of random faults."""
 
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -1,4 +1,4 @@
-"""Of many seeds, or cases of one kind, `make verify` plays a few."""
+"""Selects the subset of seeds or similar cases that `make verify` runs."""
 
 from collections.abc import Iterable
 from typing import Any

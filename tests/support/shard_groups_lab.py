@@ -1,4 +1,4 @@
-"""What the shard group tests ask of their `play` fixture (`tests/labs/shardgrp/conftest.py`)."""
+"""The interface of the shard group lab's `play` fixture (`tests/labs/shardgrp/conftest.py`)."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol

@@ -1,4 +1,4 @@
-"""What the 2024 shardkv tests ask of their `play` fixture (`tests/labs/shardkv/conftest.py`)."""
+"""The interface of the 2024 shardkv lab's `play` fixture (`tests/labs/shardkv/conftest.py`)."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol

@@ -1,4 +1,4 @@
-"""A small disk that can be filled: a file system in a sparse file. Mounting it takes root."""
+"""Provides a small file system in a sparse file, for disk-full tests. Mounting it requires root."""
 
 import errno
 import os

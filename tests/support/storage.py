@@ -1,4 +1,4 @@
-"""Builders for what a node stores: a drive with a log, a state and a promise, and short entries."""
+"""Builders for a node's storage (log, data and promise file) and for log entries."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""A group's state machine with its rows, and short words for what tests say to it."""
+"""Provides a group's state machine with its rows, and shorthand for sending it commands."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,4 @@
-"""A program on a terminal of its own: what it draws, and how it leaves it."""
+"""Runs a program in a pseudo-terminal to inspect its output and the final terminal state."""
 
 import fcntl
 import os

@@ -1,5 +1,4 @@
-"""How long to wait for what will come. Time in which the machine stood still, or had too much to
-do, counts for little."""
+"""Test timeouts that discount the time during which the machine was paused or overloaded."""
 
 import time
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Users for tests of the doors: each with another right, and a token."""
+"""Test users for endpoint authorization tests, each with a token and different permissions."""
 
 from base64 import b64encode
 from collections.abc import Iterable

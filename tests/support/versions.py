@@ -1,8 +1,8 @@
-"""Nodes of other versions.
+"""Runs nodes of other versions.
 
-`python -m tests.support.versions NEWEST OLDEST shardkv's words ...` is this version, which says
-that it speaks others: what those before it and after it will say. `first_version` is the first one
-as it was.
+`python -m tests.support.versions NEWEST OLDEST ARGS...` runs the current `shardkv` with ARGS, but
+makes it advertise the given version range, as an earlier or later release would. `first_version`
+provides the actual code of the first version.
 """
 
 import io

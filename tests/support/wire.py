@@ -1,4 +1,4 @@
-"""Real sockets for tests: transports that are closed, a wire that can be cut, and a strict loop."""
+"""Socket test helpers: self-closing transports, a link that can be cut, and a strict event loop."""
 
 import asyncio
 import gc

@@ -1,4 +1,4 @@
-"""The embedded store and the blocking face, on a real directory."""
+"""Tests for the embedded store and the blocking API, on a real directory."""
 
 import asyncio
 import contextlib

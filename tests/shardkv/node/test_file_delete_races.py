@@ -1,7 +1,7 @@
-"""File deletes and garbage collection race with writers and readers at chosen steps.
+"""Tests that race file deletes and garbage collection with writers and readers at chosen steps.
 
-Step names such as w4 and c2 refer to the table in `shardkv/client/recipes/files.py`. The tests run
-the collector by hand, with tiny chunks and short grace periods.
+Step names such as w4 and c2 refer to the table in `shardkv/client/recipes/files.py`. The tests
+invoke the collector directly, with tiny chunks and short grace periods.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The typed service's reads, sessions and lists, on an embedded store."""
+"""Tests for reads, sessions and listings in the typed gRPC service, on an embedded store."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable

@@ -1,4 +1,4 @@
-"""`open(":memory:")` is a complete store that uses no files."""
+"""Tests that `open(":memory:")` provides a complete store that uses no files."""
 
 import asyncio
 import logging

@@ -1,4 +1,6 @@
-"""A node reads from its own replica only where the ordinary client would get the same answer."""
+"""Tests that a node reads from its own replica only if a regular client would get the same
+result.
+"""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Connections leave storage the files that it needs."""
+"""Tests that connection limits leave enough file descriptors for storage."""
 
 import pytest
 

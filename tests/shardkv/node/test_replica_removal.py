@@ -1,4 +1,4 @@
-"""Whoever lets go of removed replicas lets go of no other."""
+"""Tests that the cleanup of removed replicas never deletes another replica."""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""Traces of one write: three production nodes in this process, gRPC and LevelDB, and the SDK."""
+"""Tests for tracing a write across three in-process nodes with real gRPC, LevelDB and the SDK."""
 
 import asyncio
 import subprocess

@@ -1,4 +1,4 @@
-"""Keys that end, by gRPC and on the command line."""
+"""Tests for TTLs over gRPC and in the CLI."""
 
 import asyncio
 import socket

@@ -1,5 +1,8 @@
-"""A cluster forms itself: tables of what a blank node and the first seed do next, and a world in
-which nodes crash, lose their disks and hear each other late: there is never a second cluster."""
+"""Tests for automatic cluster formation.
+
+Table-driven tests check the next step of a new node and of the first seed. A model with crashes,
+lost disks and delayed messages checks that a second cluster never forms.
+"""
 
 from dataclasses import dataclass, field
 from random import Random

@@ -1,4 +1,4 @@
-"""Who logs never waits for who reads: a pipe that is full, a file system that hangs."""
+"""Tests that logging never blocks on a full pipe or a hung file system."""
 
 import os
 import threading

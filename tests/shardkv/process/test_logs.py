@@ -1,4 +1,4 @@
-"""A line of the log is one line, whatever is in it."""
+"""Tests that each log record is formatted as a single line, whatever it contains."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""A server's standard output and error: whoever does not read them holds nothing up."""
+"""Tests that a server does not block when its stdout or stderr is not being read."""
 
 import os
 import socket

@@ -1,4 +1,4 @@
-"""The command line delays garbage collection only at its start."""
+"""Tests that the CLI delays garbage collection only during startup."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""What operators' tools and nodes say to each other is read as it was written, or refused."""
+"""Tests for encoding admin messages: round trips and rejection of malformed input."""
 
 from contextlib import suppress
 from random import Random

@@ -1,4 +1,4 @@
-"""Admin replies may gain or lack trailing fields; admin requests may not."""
+"""Tests that admin replies may have extra or missing trailing fields, and requests may not."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Commands and answers as bytes: what was written is read, and nothing else is."""
+"""Tests for encoding commands and results: round trips and rejection of malformed input."""
 
 from contextlib import suppress
 from random import Random

@@ -1,4 +1,4 @@
-"""Frames and replies: what goes in comes out, and nothing else is let in."""
+"""Tests for encoding frames and replies: round trips and rejection of malformed input."""
 
 import msgpack
 import pytest

@@ -1,4 +1,4 @@
-"""The commands of transactions: what is read, and what is refused."""
+"""Tests for decoding and validating transaction commands."""
 
 from contextlib import suppress
 from random import Random

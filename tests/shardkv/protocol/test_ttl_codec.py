@@ -1,4 +1,4 @@
-"""The bytes of what lets keys end: every field is checked when it is read."""
+"""Tests for encoding TTL commands and validating every field on decode."""
 
 from typing import Any
 

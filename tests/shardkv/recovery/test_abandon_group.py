@@ -1,4 +1,4 @@
-"""What is left of a group, judged; and what becomes of the shards of one that is given up."""
+"""Tests for assessing a group's survivors and for the outcome of an abandoned group's shards."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What the controller lacks after it went on from a survivor, gathered from nodes."""
+"""Tests for collecting from the nodes the history that a recovered controller is missing."""
 
 from typing import Any, cast
 

@@ -1,4 +1,4 @@
-"""Which shards a group would begin anew, if it were recovered from a survivor that was behind."""
+"""Tests for predicting which shards would restart empty after recovery from a stale survivor."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""An operator's way out, where two groups go by one gid: the wrong one is never touched."""
+"""Tests that recovery never modifies the wrong group when two groups share a GID."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""A survivor that hears, while it installs a snapshot, that its gid means another group by now."""
+"""Tests for a survivor that learns during a snapshot install that its group was superseded."""
 
 import asyncio
 from types import SimpleNamespace

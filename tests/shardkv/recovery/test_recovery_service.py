@@ -1,4 +1,4 @@
-"""A node's part in a recovery, where the controller is slow to answer."""
+"""Tests for a node's recovery service when the controller is slow to respond."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,6 +1,6 @@
-"""Ask a real server what is in `answers.txt`: `python -m tests.shardkv.redis.record PORT`.
+"""Records a real Redis server's replies: `python -m tests.shardkv.redis.record PORT`.
 
-A command that begins a line without an answer below it gets one. Then review the difference.
+Each command in `answers.txt` that has no reply below it gets one. Review the diff afterwards.
 """
 
 import shlex

@@ -1,4 +1,4 @@
-"""What many clients do to one key at once: few log entries, and answers for the right ones."""
+"""Tests that concurrent commands on one key share log entries and each get the correct reply."""
 
 import asyncio
 import time

@@ -1,4 +1,6 @@
-"""Whatever a command is told, it ends soon, in little memory, and by no defect of ours."""
+"""Tests that commands with any arguments use bounded time and memory and cause no internal
+error.
+"""
 
 import asyncio
 import shlex

@@ -1,10 +1,12 @@
-"""Random commands go to a real Redis and to two gateways on one store: the answers must be alike.
+"""Differential tests that send random commands to a real Redis and two gateways on one store.
 
-The real server's `COMMAND DOCS` says what each command takes, so no option is forgotten here. One
-command in five is then spoiled. They go alone, in pipelines and behind MULTI, in both versions of
-the protocol. Where two things are wrong at once, errors may name different ones.
+The replies must match. Commands are generated from the real server's `COMMAND DOCS`, so every
+option is covered, and one in five is then made invalid. They are sent individually, in pipelines
+and inside MULTI, in both protocol versions. If a command has two errors, the servers may report
+different ones.
 
-More of it, with all that differs: `python -m tests.shardkv.redis.test_differential SEED ROUNDS`.
+For a longer run that prints all differences: `python -m tests.shardkv.redis.test_differential SEED
+ROUNDS`.
 """
 
 import asyncio

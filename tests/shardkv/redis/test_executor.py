@@ -1,4 +1,4 @@
-"""Commands as transactions on a real store: what several clients do at once is as if one did it."""
+"""Tests that concurrent Redis commands run as serializable transactions on a real store."""
 
 import asyncio
 import time

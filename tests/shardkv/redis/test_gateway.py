@@ -1,4 +1,4 @@
-"""The gateway as programs see it: redis-py, and bytes on a socket, on a real store."""
+"""End-to-end tests for the Redis gateway on a real store, using redis-py and raw sockets."""
 
 import asyncio
 from collections.abc import AsyncIterator

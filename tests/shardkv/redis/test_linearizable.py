@@ -1,4 +1,4 @@
-"""What clients of several gateways see of the general way is as if one server had done it all."""
+"""Tests that commands on the general execution path are linearizable across several gateways."""
 
 import asyncio
 from math import inf

@@ -1,4 +1,4 @@
-"""Long lists: they answer as short ones do, are whole after any crash, and leave nothing behind."""
+"""Tests that segmented lists behave like short ones, survive crashes and leave no garbage."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Requests as they come off the wire, whole or in pieces."""
+"""Tests for parsing Redis requests that arrive complete or in fragments."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Clients that send much before they read, or leave before they are answered."""
+"""Tests for clients that send long pipelines before reading, or disconnect before the replies."""
 
 import asyncio
 from pathlib import Path

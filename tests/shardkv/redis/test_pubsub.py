@@ -1,4 +1,4 @@
-"""Messages from gateway to gateway, in virtual time."""
+"""Tests for pub/sub across gateways, in virtual time."""
 
 import asyncio
 

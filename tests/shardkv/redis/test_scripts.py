@@ -1,4 +1,4 @@
-"""Scripts: what they can do and what they see, and that one which never ends does no harm."""
+"""Tests for Lua scripts: their capabilities, their sandbox and scripts that never terminate."""
 
 import asyncio
 import subprocess

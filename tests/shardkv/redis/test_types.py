@@ -1,4 +1,4 @@
-"""Hashes, sets, lists, sorted sets and streams: what they answer, and what is stored of them."""
+"""Tests for the replies and stored form of hashes, sets, lists, sorted sets and streams."""
 
 import shlex
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Commands that wait for a key, through several gateways, in virtual time."""
+"""Tests for blocking Redis commands across several gateways, in virtual time."""
 
 import asyncio
 from typing import Any

@@ -1,4 +1,4 @@
-"""Rights by prefix on our own protocol, in a simulated cluster."""
+"""Tests for prefix permissions on the native protocol, in a simulated cluster."""
 
 import asyncio
 from collections import deque

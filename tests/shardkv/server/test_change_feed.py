@@ -1,4 +1,4 @@
-"""News of keys: the wire, and the leader's memory of changes."""
+"""Tests for the change feed's wire format and the leader's buffer of recent changes."""
 
 from types import SimpleNamespace
 from typing import Any, cast

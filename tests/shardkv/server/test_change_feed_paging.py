@@ -1,4 +1,4 @@
-"""How a leader pages change events, and what it tells a watch after a shard has moved."""
+"""Tests for how a leader pages change events and replies to a watch after a shard has moved."""
 
 import asyncio
 

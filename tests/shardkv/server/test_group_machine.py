@@ -1,4 +1,4 @@
-"""A group's state machine on one replica: what it measures."""
+"""Tests for the metrics that a group's state machine records on one replica."""
 
 import asyncio
 from typing import Any, cast

@@ -1,4 +1,4 @@
-"""Keys that end, through a group's log: transactions that give a ttl, renewals, ends, and moves."""
+"""Tests for TTLs through a group's log: transactions, renewal, expiry and shard migration."""
 
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (

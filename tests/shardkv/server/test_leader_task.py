@@ -1,4 +1,4 @@
-"""What a leader does beside its log goes on for exactly as long as it leads."""
+"""Tests that a leader's background task runs for exactly as long as the replica leads."""
 
 import asyncio
 

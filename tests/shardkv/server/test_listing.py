@@ -1,4 +1,4 @@
-"""Pages of keys: the merge of many shards' rows, against a list that is sorted at once."""
+"""Tests that compare pages merged from many shards with a single sorted list."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Pages of keys beside transactions that are about to write some of them."""
+"""Tests for listing keys that are locked by prepared transactions."""
 
 from random import Random
 

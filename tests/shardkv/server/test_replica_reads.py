@@ -1,4 +1,4 @@
-"""Questions to any replica: the wire, and when one replica may answer."""
+"""Tests for the wire format of replica reads and the conditions for serving them."""
 
 import asyncio
 from dataclasses import dataclass

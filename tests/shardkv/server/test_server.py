@@ -1,4 +1,4 @@
-"""What a replica says to other groups, by what its node has heard of its own."""
+"""Tests for a replica's replies to other groups, based on its node's view of its own group."""
 
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,4 +1,4 @@
-"""What a session is told that it has seen, where its shard leaves before the answer does."""
+"""Tests for the causal token in a reply when the shard migrates before the reply is sent."""
 
 import asyncio
 from dataclasses import replace

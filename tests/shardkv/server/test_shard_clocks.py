@@ -1,7 +1,7 @@
-"""The clocks of shards: nothing ends before its time, over elections, restarts, moves and jumps.
+"""Tests that shard clocks expire nothing early across elections, restarts, moves and clock jumps.
 
-One shard, two groups of three replicas, clocks that are off by 5 % and jump. A committed entry says
-the time. The mistakes below are each caught by the same play.
+The model has one shard, two groups of three replicas, and clocks that drift by 5% and jump.
+Committed entries carry the time. The same scenario must detect each of the mutations below.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,8 @@
-"""Clients and leaders forget a transaction's outcome only after every participant has finished.
+"""Tests that a transaction's outcome is forgotten only after every participant has finished.
 
-If the home shard (coordinator) forgot earlier, a participant that is still prepared would abort a
-committed transaction. Each test runs a transaction over three groups and fails chosen commands.
+If the home shard (coordinator) forgot it earlier, a participant that is still prepared would abort
+a committed transaction. Both clients and leaders must follow this rule. Each test runs a
+transaction over three groups and fails chosen commands.
 """
 
 import asyncio

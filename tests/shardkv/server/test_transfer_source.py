@@ -1,4 +1,4 @@
-"""The source's side of a copy: when it freezes, whom it slows down, and that it always ends."""
+"""Tests for the source of a shard transfer: freezing, write throttling and termination."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,4 @@
-"""Settings: one table, four sources, and an error that says what, the rule, and where."""
+"""Tests for the settings table, its four sources, and errors that name value, rule and source."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""`hinted_handoff_prefixes` is also accepted under its older name, `keep_writes`."""
+"""Tests that `hinted_handoff_prefixes` is also accepted under its older name, `keep_writes`."""
 
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Secrets are read the same however their file was saved, and no message shows one."""
+"""Tests that secrets are read identically however their file was saved, and are never printed."""
 
 import io
 import os

@@ -1,4 +1,4 @@
-"""One file of settings for many nodes: each keeps what is its own."""
+"""Tests that nodes that share a settings file keep their node-specific values."""
 
 import os
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Booleans and enumerated values have the same meaning in every usual spelling and source."""
+"""Tests that booleans and enumerated values accept the usual spellings in every source."""
 
 from pathlib import Path
 

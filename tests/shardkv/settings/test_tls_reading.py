@@ -1,4 +1,4 @@
-"""What an operator in a hurry gives as certificates: taken, or refused in one sentence."""
+"""Tests that certificates in various forms are either loaded or rejected with a concise error."""
 
 import subprocess
 from collections.abc import Callable

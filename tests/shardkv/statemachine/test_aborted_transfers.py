@@ -1,7 +1,7 @@
-"""What is left of a copy that was given up does not disturb the next one.
+"""Tests that stale commands from an aborted shard transfer do not disturb the next transfer.
 
-A shard is copied in small chunks, and each copy but the last begins again half-way. While the last
-one is made, all that was ever proposed for the others comes again after each of its steps.
+A shard is transferred in small chunks, and every attempt except the last restarts halfway. After
+each step of the last attempt, all commands proposed for the earlier ones are replayed.
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""Batches: all of their writes are done or none, once, wherever the shard goes."""
+"""Tests that batches are applied atomically and exactly once, including across shard migration."""
 
 from collections.abc import Callable
 from random import Random

@@ -1,9 +1,8 @@
-"""What a replica keeps decoded beside its rows changes nothing.
+"""Tests that a replica's caches of decoded rows do not affect its behavior.
 
-One log is applied by several replicas: by one that runs all the time; by one that starts anew after
-each entry, and so has nothing but its rows; and by one that is given commands as a leader is,
-writes late rows, and takes a snapshot now and then. All give the same answers, and end with the
-same rows.
+Several replicas apply the same log. One runs continuously. One restarts after each entry, so it has
+only its rows. One receives commands as a leader does, writes lazily encoded rows, and occasionally
+installs a snapshot. All must return the same results and end with the same rows.
 """
 
 from collections.abc import Callable, Iterator, Sequence

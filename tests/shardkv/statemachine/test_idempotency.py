@@ -1,5 +1,7 @@
-"""Names that clients give their requests: one request a name and key, for a day, wherever the shard
-goes."""
+"""Tests for idempotency keys: one write per idempotency key and data key within 24 hours.
+
+The guarantee must also hold across shard migration.
+"""
 
 from random import Random
 from typing import Any

@@ -1,4 +1,4 @@
-"""The tombstone table never underestimates a key's last delete, and stays within its bound."""
+"""Tests that the tombstone table is bounded and never underestimates a key's last delete."""
 
 from random import Random
 

@@ -1,6 +1,6 @@
-"""A shard that is written while it is copied: what is noted, given out, staged, and equal then.
+"""Tests for writes during a shard transfer: change tracking, chunks, staging and the final state.
 
-The steps one by one; random schedules of them are in `test_migration_model.py`.
+These tests cover the individual steps. `test_migration_model.py` runs random schedules of them.
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""What clients' commands do to a shard that is served: rows, versions, sessions, refusals."""
+"""Tests for client commands on a serving shard: rows, versions, sessions and rejections."""
 
 import msgpack
 import pytest

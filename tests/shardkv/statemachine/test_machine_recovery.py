@@ -1,5 +1,7 @@
-"""A group's machine where a majority was lost: born again under another uuid, or left waiting for a
-group that is given up."""
+"""Tests for a group's state machine after a quorum loss.
+
+The group is either re-created under a new UUID, or is waiting for a group that is abandoned.
+"""
 
 from dataclasses import replace
 

@@ -1,6 +1,6 @@
-"""Replicas of several versions in one group: what today's leader logs for them leads to the same
-rows and answers in each. Whole programs of these versions run in
-`tests/processes/test_feature_levels.py`.
+"""Tests that older replicas produce the same rows and results from a current leader's log.
+
+`tests/processes/test_feature_levels.py` runs complete nodes of these versions.
 """
 
 import subprocess

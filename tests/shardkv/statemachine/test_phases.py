@@ -1,4 +1,4 @@
-"""A shard's life is the table, and nothing beside it."""
+"""Tests that a shard's phase changes only as the transition table allows."""
 
 from itertools import product
 from pathlib import Path

@@ -1,6 +1,6 @@
-"""How shards go from group to group: each step where it fits, and nowhere else.
+"""Tests that each shard migration step is applied only in the state in which it is valid.
 
-A shard that is written while it is copied: `test_live_transfer.py`.
+`test_live_transfer.py` covers writes during a transfer.
 """
 
 from collections.abc import Sequence

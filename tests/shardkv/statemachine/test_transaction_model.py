@@ -1,8 +1,8 @@
-"""Transactions over shards that move, under random schedules, against a model that does them whole.
+"""Randomized tests of transactions on migrating shards, against a model that is atomic.
 
-Schedules, groups and invariants are those of `test_migration_model.py`. Beside the clients there
-are some whose commands check and write keys of several shards. The model has one map for each
-shard, wherever that is, and does a transaction in one step or not at all.
+The schedules, groups and invariants come from `test_migration_model.py`. Additional clients send
+commands that check and write keys in several shards. The model has one map per shard, regardless of
+its owner, and applies a transaction in one step or not at all.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,4 +1,6 @@
-"""How a home shard (coordinator) stores transaction outcomes, and how `Forget` removes them."""
+"""Tests for how a home shard (coordinator) stores transaction outcomes and `Forget` removes
+them.
+"""
 
 from shardctrler.types import ShardId
 from shardkv.protocol.commands import (

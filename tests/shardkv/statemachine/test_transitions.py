@@ -1,4 +1,4 @@
-"""What steps make of a shard's record where only a late message or a rare history gets to."""
+"""Tests for shard state transitions that only a late message or a rare history can trigger."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Keys that end: their rows against a dictionary that knows when each must end."""
+"""Tests that compare the stored TTL rows with a dictionary of expected expiry times."""
 
 from collections.abc import Callable
 from random import Random

@@ -1,5 +1,7 @@
-"""Parts of transactions over several groups, in the machines of the groups: what happens after a
-loss, at a limit, and to who asks too late. (`test_two_phase_commit_model.py` has the rest.)"""
+"""Tests for two-phase commit in the state machine: lost state, limits and late requests.
+
+`test_two_phase_commit_model.py` covers the remaining cases.
+"""
 
 import sys
 from collections.abc import Callable

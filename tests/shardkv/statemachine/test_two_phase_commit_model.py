@@ -1,9 +1,9 @@
-"""Transactions over several groups under random schedules, against a map that does each at once.
+"""Randomized tests of two-phase commit, against a map that applies transactions atomically.
 
-Schedules, groups and shards that move are those of `test_migration_model.py`. Beside the clients
-there are some whose transactions need several shards, each through a part and a commit. They die at
-any step, and hear only some answers. Whoever leads settles what it finds, at any moment: so clocks
-may be as wrong as they like. The map has each transaction happen at its `Commit`.
+The schedules, groups and shard migrations come from `test_migration_model.py`. Additional clients
+run transactions that prepare and commit on several shards. They die at any step and receive only
+some replies. Leaders resolve prepared participants at any time, which models arbitrarily wrong
+clocks. The map applies each transaction at its `Commit`.
 """
 
 from collections.abc import Callable, Sequence

@@ -1,4 +1,4 @@
-"""The package loads its names on first use, and behaves as if it had loaded them at once."""
+"""Tests that the package's lazy imports behave like eager ones."""
 
 import ast
 import importlib

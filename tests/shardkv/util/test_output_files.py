@@ -1,4 +1,4 @@
-"""Paths that users name: written as `cp`, `curl -o` and `>` write them."""
+"""Tests that output paths are written the same way as by `cp`, `curl -o` and `>`."""
 
 import os
 import threading

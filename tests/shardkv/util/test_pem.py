@@ -1,4 +1,4 @@
-"""PEM texts, however they were pasted; and that nobody gets to see them."""
+"""Tests for parsing pasted PEM text and redacting it from output."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Calls that are alike: one is made, and all get its answer, whoever leaves meanwhile."""
+"""Tests that identical concurrent calls share one execution, even if some callers cancel."""
 
 import asyncio
 

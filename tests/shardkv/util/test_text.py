@@ -1,4 +1,4 @@
-"""Bytes of users as they are shown, and as they are given back."""
+"""Tests for escaping user-supplied bytes for display and parsing them back."""
 
 from random import Random
 

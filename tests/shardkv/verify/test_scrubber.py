@@ -1,5 +1,7 @@
-"""When a node compares which shard, and for how long it speaks of a difference: days, in virtual
-time, with comparisons that come out as the test says."""
+"""Tests for the scrubber's schedule and for how long it reports a divergence.
+
+The tests run for days of virtual time, with scripted comparison results.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine

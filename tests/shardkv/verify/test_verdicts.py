@@ -1,6 +1,6 @@
-"""What follows where replicas differ: every decision, over all small cases.
+"""Exhaustive small-case tests for the decisions about divergent replicas.
 
-Each is compared with a rule that is written here anew, in other words than the code's.
+Each decision is compared with an independent formulation of its rule.
 """
 
 import asyncio

@@ -1,5 +1,6 @@
-"""A node's part when replicas are compared: which states it holds, for how long, and when a replica
-is stopped."""
+"""Tests for a node's verify service: how long it holds captured states and when it stops a
+replica.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine
