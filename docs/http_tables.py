@@ -15,15 +15,15 @@ from shardkv.http.routes import ROUTES
 PAGE: Final = Path(__file__).with_name("http.md")
 
 UNUSUAL: Final = (409, 412, 429, 500, 503, 504, 507)
-"""Statuses that say here more than elsewhere."""
+"""Statuses that have a more specific meaning in this API than in HTTP generally."""
 
 KNOWN: Final = frozenset(
     ("If-Match", "If-None-Match", "If-Modified-Since", "If-Unmodified-Since", "If-Range", "Range")
 ) | {"key", "value", "values", "prefix", "after", "limit"}
-"""Parameters that need no row: the page explains them above, or they mean what they say."""
+"""Parameters omitted from the table because they are self-explanatory or described in the text."""
 
 ELSEWHERE_MIN: Final = 4
-"""A meaning that a parameter has in more routes than this is the usual one, and names none."""
+"""A description shared by more routes than this is labeled "Other routes" instead of listed."""
 
 
 def with_current_tables(page: str) -> str:
@@ -50,7 +50,7 @@ def with_current_tables(page: str) -> str:
 
 def _routes(document: dict[str, Any]) -> list[str]:
     """Return a table with one row for each route."""
-    lines = ["| route | | parameters |", "|---|---|---|"]
+    lines = ["| Route | Description | Parameters |", "|---|---|---|"]
     for path, methods in document["paths"].items():
         for method, operation in methods.items():
             names = ", ".join(f"`{one['name']}`" for one in _query_and_headers(operation))
@@ -65,7 +65,7 @@ def _query_and_headers(operation: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def _parameters(document: dict[str, Any]) -> list[str]:
-    """Return a table with one row for each meaning of a parameter."""
+    """Return a table with one row for each distinct description of a parameter."""
     meanings: dict[str, dict[str, list[tuple[str, str]]]] = {}
     for path, methods in document["paths"].items():
         for method, operation in methods.items():
@@ -73,7 +73,7 @@ def _parameters(document: dict[str, Any]) -> list[str]:
                 if parameter["name"] not in KNOWN:
                     found = meanings.setdefault(f"`{parameter['name']}`", {})
                     found.setdefault(parameter["description"], []).append((method.upper(), path))
-    lines = ["| parameter | |", "|---|---|"]
+    lines = ["| Parameter | Description |", "|---|---|"]
     for name, found in sorted(meanings.items(), key=lambda item: item[0].lower()):
         for meaning, routes in sorted(found.items(), key=lambda item: len(item[1])):
             where = f"{_where(routes, found.values())}: " if len(found) > 1 else ""
@@ -82,39 +82,43 @@ def _parameters(document: dict[str, Any]) -> list[str]:
 
 
 def _where(routes: list[tuple[str, str]], all_routes: Iterable[list[tuple[str, str]]]) -> str:
-    """Where a parameter has one of its meanings, in few words."""
+    """Return a short label for the routes that share one description of a parameter."""
     if len(routes) > ELSEWHERE_MIN:
-        return "elsewhere"
+        return "Other routes"
     others = {path for found in all_routes if found is not routes for _, path in found}
     names = (path if path not in others else f"{method} {path}" for method, path in routes)
     return ", ".join(f"`{name}`" for name in dict.fromkeys(names))
 
 
 def _statuses() -> list[str]:
-    return ["| status | |", "|---|---|", *(f"| {status} | {WHY[status]} |" for status in UNUSUAL)]
+    rows = (f"| {status} | {WHY[status]} |" for status in UNUSUAL)
+    return ["| Status | Meaning |", "|---|---|", *rows]
 
 
 def _limits() -> list[str]:
     rows = {
-        "a URL": f"{limits.URL_BYTES_MAX} bytes",
-        "headers": f"{limits.HEADERS_MAX}, together {limits.HEADERS_BYTES_MAX} bytes",
-        "time for the headers": f"{limits.HEADERS_SECONDS:g} s",
-        "time for the body": f"{limits.BODY_SECONDS:g} s, and one more for each "
+        "URL length": f"{limits.URL_BYTES_MAX} bytes",
+        "Request headers": f"{limits.HEADERS_MAX} headers, "
+        f"{limits.HEADERS_BYTES_MAX} bytes in total",
+        "Time to send the headers": f"{limits.HEADERS_SECONDS:g} s",
+        "Time to send the body": f"{limits.BODY_SECONDS:g} s, plus 1 s for every "
         f"{limits.BODY_RATE_MIN} bytes",
-        "a client that takes nothing of its answer": f"cut off after {limits.SEND_SECONDS:g} s; "
-        "a slow one is not",
-        "a client that pauses while it sends a file": f"cut off after {limits.FILE_SECONDS:g} s",
-        "a refused client that sends on": f"cut off after {limits.LINGER_SECONDS:g} s",
-        "an idle connection": f"closed after {limits.KEEP_ALIVE_SECONDS} s; after "
-        f"{limits.EVICTABLE_AFTER_SECONDS} s, if a new one finds no room",
-        "connections of a node": f"{limits.CONNECTIONS_MAX}",
-        "bodies being read at a time": f"{limits.BODIES_BYTES_MAX} bytes",
-        "readers of `/events`": f"{limits.STREAMS_MAX}",
-        "watches of keys, and reads that `wait`": f"{limits.STREAMS_MAX}",
-        "lists being streamed": f"{limits.LISTINGS_MAX}",
+        "Client that stops reading its response": f"Disconnected after {limits.SEND_SECONDS:g} s; "
+        "a client that reads slowly is not disconnected",
+        "Client that pauses during a file upload": f"Disconnected after {limits.FILE_SECONDS:g} s",
+        "Client that keeps sending a rejected request": "Disconnected after "
+        f"{limits.LINGER_SECONDS:g} s",
+        "Idle connection": f"Closed after {limits.KEEP_ALIVE_SECONDS} s, or after "
+        f"{limits.EVICTABLE_AFTER_SECONDS} s if a new connection needs its slot",
+        "Connections per node": f"{limits.CONNECTIONS_MAX}",
+        "Total size of bodies being read concurrently": f"{limits.BODIES_BYTES_MAX} bytes",
+        "Clients of `/events`": f"{limits.STREAMS_MAX}",
+        "Key watches and long polls (`wait`)": f"{limits.STREAMS_MAX}",
+        "Concurrent streamed listings": f"{limits.LISTINGS_MAX}",
         "`timeout`": f"{limits.TIMEOUT_SECONDS_MIN:g} to {limits.TIMEOUT_SECONDS_MAX:g} s",
     }
-    return ["| | |", "|---|---|", *(f"| {name} | {limit} |" for name, limit in rows.items())]
+    lines = (f"| {name} | {limit} |" for name, limit in rows.items())
+    return ["| Item | Limit |", "|---|---|", *lines]
 
 
 if __name__ == "__main__":

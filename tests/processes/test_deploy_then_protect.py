@@ -22,7 +22,8 @@ def deployment() -> tuple[str, list[str]]:
 @pytest.mark.timeout(240)
 def test_the_security_page_works_on_the_nodes_of_the_deployment_page(tmp_path: Path) -> None:
     seeds, terminals = deployment()
-    commands = [step for step in sections()["Protect a cluster"] if isinstance(step, Command)]
+    steps = sections()["Enabling authentication"]
+    commands = [step for step in steps if isinstance(step, Command)]
     assert len(terminals) == 3 and "user add" in commands[0].line
     reader = Reader(tmp_path)
     try:

@@ -17,7 +17,9 @@ def test_docs_http_md_is_fresh() -> None:
     assert text == with_current_tables(text), "run `make http-docs`"
 
 
-@pytest.mark.parametrize("row", ["| `GET /cluster` ", "| `Shardkv-Ttl` ", "| 504 ", "| a URL "])
+@pytest.mark.parametrize(
+    "row", ["| `GET /cluster` ", "| `Shardkv-Ttl` ", "| 504 ", "| URL length "]
+)
 def test_regenerating_restores_a_table_and_keeps_edited_prose(row: str) -> None:
     text = PAGE.read_text().replace("## Limits\n", "## Limits\n\nA new sentence.\n")
     stale = text.replace(row, "| outdated ")
