@@ -465,84 +465,100 @@ def knobs(guard: "Safeguard") -> Knobs:
 
 TABLE: Final = (
     Safeguard("canary", "commit = last at append", commit_at_append, ("R10", "R8")),
-    Safeguard("A01", "a vote leaves before its sync", vote_before_sync, ("R9",)),
-    Safeguard("A03", "two votes in one term", vote_twice, ("R2", "R1", "silent")),
+    Safeguard("A01", "a vote is sent before its fsync", vote_before_sync, ("R9",)),
+    Safeguard("A03", "a replica votes twice in one term", vote_twice, ("R2", "R1", "silent")),
     Safeguard(
         "A06",
-        "up to date by index alone",
+        "elections compare logs by index only",
         lambda p: compare_by(p, lambda e: e.index),
         ("R5", "R8", "silent"),
         first=50,
     ),
     Safeguard(
         "A07",
-        "(index, term) compared, not (term, index)",
+        "elections compare logs by (index, term) instead of (term, index)",
         lambda p: compare_by(p, tuple),
         ("R5", "R8", "silent"),
         first=50,
     ),
     Safeguard(
         "A09",
-        "one voter's vote counts twice",
+        "one voter's vote is counted twice",
         count_a_vote_twice,
         ("R1", "R5", "silent"),
         ("duplication", "isolate", "partition"),
         knobs={"size": 5},
     ),
-    Safeguard("A11", "half is a majority", half_is_a_majority, ("R1", "R8", "R10")),
+    Safeguard(
+        "A11", "half of the voters count as a majority", half_is_a_majority, ("R1", "R8", "R10")
+    ),
     Safeguard(
         "A16",
-        "a higher term in answers is ignored",
+        "a higher term in a response is ignored",
         lambda p: ignore_terms_of(p, (AppendReply, VoteReply, HeartbeatReply)),
         ("L2",),
         knobs={"config": QUICK},
     ),
-    Safeguard("A17", "a raised term stays in memory", keep_a_raised_term_in_memory, ("R9", "R12")),
-    Safeguard("B01", "an old term's entry is committed by counting", commit_by_counting, ("R10",)),
-    Safeguard("B02", "commit is the highest match", commit_the_highest, ("R8", "R10")),
+    Safeguard("A17", "a new term is not persisted", keep_a_raised_term_in_memory, ("R9", "R12")),
+    Safeguard(
+        "B01",
+        "an entry from an old term is committed by counting replicas",
+        commit_by_counting,
+        ("R10",),
+    ),
+    Safeguard(
+        "B02", "the commit index is the highest match index", commit_the_highest, ("R8", "R10")
+    ),
     Safeguard("B03", "the leader counts itself before its fsync", count_oneself_early, ("R10",)),
-    Safeguard("B04", "acknowledged before the fsync", acknowledge_before_sync, ("R9",)),
+    Safeguard(
+        "B04", "an append is acknowledged before its fsync", acknowledge_before_sync, ("R9",)
+    ),
     Safeguard(
         "B06",
-        "commit reaches an unverified tail",
+        "a follower commits an unverified log suffix",
         commit_an_unverified_tail,
         ("R6", "R8", "R7", "silent"),
         knobs={"clients": 8},
     ),
     Safeguard(
         "B07",
-        "truncated without a conflict",
+        "the log is truncated without a conflict",
         truncate_always,
         ("R9", "R8", "silent"),
         ("reordering", "duplication"),
     ),
     Safeguard(
         "B12",
-        "appends of an old term are taken",
+        "appends from an old term are accepted",
         lambda p: take_old(p, AppendEntries),
         ("R9", "R6", "R3", "R10", "silent"),
         ("one way", "reordering", "isolate"),
     ),
-    Safeguard("B20", "a page counts for all that is committed", skip_pages, ("R6", "silent")),
+    Safeguard(
+        "B20",
+        "applying one page marks all committed entries as applied",
+        skip_pages,
+        ("R6", "silent"),
+    ),
     Safeguard(
         "B21",
-        "applied index and rows in two batches",
+        "the applied index and the rows are written in separate batches",
         two_batches,
         ("R6", "R18"),
         ("crash",),
     ),
     Safeguard(
         "B22",
-        "a waiter is answered by index alone",
+        "a proposal is matched to its result by index only",
         answer_by_index,
         ("C4",),
         knobs={"clients": 8},
         first=3,
     ),
-    Safeguard("B30", "entries are not synced", append_without_sync, ("R7", "R9")),
+    Safeguard("B30", "entries are not fsynced", append_without_sync, ("R7", "R9")),
     Safeguard(
         "C02",
-        "a tail outlives a snapshot",
+        "a conflicting log suffix survives a snapshot",
         keep_the_tail,
         ("R9", "R3", "silent"),
         ("isolate",),
@@ -551,21 +567,21 @@ TABLE: Final = (
     ),
     Safeguard(
         "C08",
-        "the log is cut before the flush",
+        "the log is compacted before the data is flushed",
         compact_before_flush,
         ("R8",),
         knobs={"compaction": SHORT_LOGS},
     ),
     Safeguard(
         "C09",
-        "index first, then the state",
+        "the log is reset before the snapshot is installed",
         cut_the_log_before_the_state,
         ("R8", "R18"),
         knobs={"compaction": SHORT_LOGS},
     ),
     Safeguard(
         "D01",
-        "a leader reads without a quorum",
+        "a leader serves reads without confirming a quorum",
         read_without_a_quorum,
         ("R14",),
         ("isolate",),
@@ -573,24 +589,28 @@ TABLE: Final = (
     ),
     Safeguard(
         "D02",
-        "reads before an own commit",
+        "a leader serves reads before it commits in its own term",
         read_before_an_own_commit,
         ("R14", "R11"),
         knobs={"reads": 0.7},
     ),
     Safeguard(
-        "D05", "reads before apply", read_before_it_is_applied, ("R14",), knobs={"reads": 0.7}
+        "D05",
+        "a read is served before its index is applied",
+        read_before_it_is_applied,
+        ("R14",),
+        knobs={"reads": 0.7},
     ),
     Safeguard(
         "E01",
-        "two changes of members at once",
+        "two membership changes run concurrently",
         change_twice_at_once,
         ("R11",),
         ("members", "slow disk"),
     ),
     Safeguard(
         "E02",
-        "members change before an own commit",
+        "a leader changes membership before it commits in its own term",
         change_before_an_own_commit,
         ("R11",),
         ("members", "crash", "slow disk"),
@@ -598,20 +618,22 @@ TABLE: Final = (
     ),
     Safeguard(
         "E05",
-        "one counter for two electorates",
+        "joint consensus counts both voter sets as one",
         one_counter_for_both,
         ("R10", "R1", "R8"),
         ("members", "isolate", "slow disk"),
     ),
     Safeguard(
         "H05",
-        "the promise beside the fsync",
+        "the promise file is written without waiting for the fsync",
         promise_beside_the_sync,
         ("start",),
         ("slow disk", "crash", "transfer"),
         first=3,
     ),
-    Safeguard("H10", "applied before it is durable", apply_what_is_not_durable, ("R7", "R18")),
+    Safeguard(
+        "H10", "an entry is applied before it is durable", apply_what_is_not_durable, ("R7", "R18")
+    ),
 )
 
 
@@ -767,22 +789,23 @@ def others(world: ChaosWorld, one: ChaosNode) -> list[ChaosNode]:
 
 SCRIPTS: Final = (
     Script(
-        "A24", "CheckQuorum is off", check_no_quorum, ("L2",), a_leader_that_hears_nobody
+        "A24", "CheckQuorum is disabled", check_no_quorum, ("L2",), a_leader_that_hears_nobody
     ),
     Script(
-        "B13", "acknowledgements of an old term count", lambda p: take_old(p, AppendReply),
+        "B13", "acknowledgments from an old term are counted", lambda p: take_old(p, AppendReply),
         ("R10", "R8"), a_late_acknowledgement,
     ),
     Script(
-        "B29", "the chain is not checked at load", load_without_the_chain, ("R18",),
+        "B29", "the log chain is not verified on load", load_without_the_chain, ("R18",),
         a_damaged_entry,
     ),
     Script(
-        "C01", "an old snapshot is installed", install_what_is_old, ("silent", "R6", "R7"),
+        "C01", "a stale snapshot is installed", install_what_is_old, ("silent", "R6", "R7"),
         an_old_snapshot_comes_late,
     ),
     Script(
-        "H09", "a save of replaced entries counts", count_replaced_entries, ("R9",),
+        "H09", "the save of entries that were since replaced counts as durable",
+        count_replaced_entries, ("R9",),
         entries_replaced_while_they_are_saved, size=5, config=PLAIN,
     ),
 )  # fmt: skip

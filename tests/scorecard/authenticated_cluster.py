@@ -6,17 +6,17 @@ from tests.scorecard.trials import Row, tests
 
 def rows() -> list[Row]:
     return [
-        Row("P13", "a door waits until the audit's line is written",
+        Row("P13", "an endpoint blocks until the audit line is written",
             Edit("shardkv.process.log_writer", "            self._add(line)\n",
                  "            self._sink.write(line)\n"), ("test",),
             tests("tests/shardkv/node/auth/test_audit.py::test_a_disk_that_takes_nothing_holds_nobody_up")),
-        Row("P14", "the table of users falls back to the survivor's after `ctl recover`",
+        Row("P14", "`ctl recover` reverts to the survivor's user table",
             Edit("shardkv.recovery.recover_group",
                  "heard if heard.version > kept.version else kept", "kept"), ("test",),
             tests("tests/simulation/test_recover.py::"
                   "test_who_was_removed_stays_out_when_the_controller_goes_on_without_that"
                   "[at once]")),
-        Row("P15", "a cluster with `admin_password_file` is open until it has its table",
+        Row("P15", "`admin_password_file` requires no login until the user table exists",
             Edit("shardkv.node.auth.access_feed",
                 "if self._born_protected and self._access is None",
                  "if False and self._access is None"), ("test",),

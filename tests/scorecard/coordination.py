@@ -45,14 +45,14 @@ def guests(*known: int, **more: Any) -> Callable[[], Iterator[Trial]]:
     def trials() -> Iterator[Trial]:
         for seed in (*known, *range(12)):
             play = partial(lives.visited, seed, **more)
-            yield Trial(f"guests, seed {seed}", lambda p=play: _quietly(p))
+            yield Trial(f"TTL workload, seed {seed}", lambda p=play: _quietly(p))
 
     return trials
 
 
 def story(play: Any) -> Callable[[], Iterator[Trial]]:
     def trials() -> Iterator[Trial]:
-        yield Trial(f"story `{play.__name__}`", lambda: _quietly(lives.lived, play))
+        yield Trial(f"script `{play.__name__}`", lambda: _quietly(lives.lived, play))
 
     return trials
 
@@ -62,7 +62,9 @@ def held(*known: int, seconds: float = 15.0) -> Callable[[], Iterator[Trial]]:
 
     def trials() -> Iterator[Trial]:
         for seed in (*known, *range(40)):
-            yield Trial(f"turns, seed {seed}", lambda s=seed: _quietly(lock_runs.play, s, seconds))
+            yield Trial(
+                f"lock workload, seed {seed}", lambda s=seed: _quietly(lock_runs.play, s, seconds)
+            )
 
     return trials
 
@@ -74,7 +76,7 @@ def told(*known: int) -> Callable[[], Iterator[Trial]]:
         for seed in (*known, *range(1, 12)):
             config = watches.config(seed)
             yield Trial(
-                f"watches, seed {seed}",
+                f"watch workload, seed {seed}",
                 lambda s=seed, c=config: _quietly(watch_runs.play_watched, s, c),
             )
 
@@ -290,81 +292,85 @@ def rows() -> list[Row]:
     """Those of K1 to K7, in this order."""
     quiet = guests(0, faults=(), seconds=15.0, moves=False)
     return [
-        Row("U01", "a key ends that was written again since", lives.forgets_versions, ENDS, quiet),
-        Row("U02", "a renewal says no time", lives.silent_renewals, ENDS, story(lives.renews_late)),
+        Row("U01", "an overwritten key expires with its old TTL",
+            lives.forgets_versions, ENDS, quiet),
+        Row("U02", "a renewal does not carry the current time",
+            lives.silent_renewals, ENDS, story(lives.renews_late)),
         Row("U03", "the log does not set a replica's clock back", lives.careless_anchors, ENDS,
             story(lives.loses_its_leader)),
-        Row("U04", "a new leader tells the time before its barrier",
+        Row("U04", "a new leader proposes a time before its read barrier",
             lives.tells_before_its_barrier, ENDS, story(lives.leads_before_it_knows)),
-        Row("U05", "a clock that jumps takes the whole jump off", a_jump_counts_whole, ENDS,
+        Row("U05", "a clock jump is deducted from TTLs in full", a_jump_counts_whole, ENDS,
             story(stories.a_machine_sleeps_for_an_hour)),
-        Row("U06", "a shard that comes back has its old clock", comes_with_its_old_anchor, ENDS,
+        Row("U06", "a returning shard reuses its old clock", comes_with_its_old_anchor, ENDS,
             story(stories.a_shard_goes_and_comes_back)),
-        Row("U07", "a leader's clock waits for its own commands", clock_runs_late, ENDS,
+        Row("U07", "a leader's clock loses time on its own commands", clock_runs_late, ENDS,
             story(stories.a_shard_hears_the_time_all_the_time)),
-        Row("U08", "a shorter ttl keeps the later place", shorter_ttl_keeps_the_later_place, ENDS,
-            story(stories.a_key_gets_a_shorter_life)),
-        Row("U09", "a part forgets the ttl of what it writes", part_forgets_the_ttl, ENDS,
+        Row("U08", "a shortened TTL keeps its later expiry index entry",
+            shorter_ttl_keeps_the_later_place, ENDS, story(stories.a_key_gets_a_shorter_life)),
+        Row("U09", "a participant drops the TTL of its writes", part_forgets_the_ttl, ENDS,
             story(stories.a_transaction_over_groups_gives_a_life)),
-        Row("U10", "a key ends that a transaction has locked", ends_what_is_locked, ENDS,
+        Row("U10", "a key expires while a transaction has it locked", ends_what_is_locked, ENDS,
             story(stories.a_key_is_due_while_it_is_locked)),
-        Row("U11", "a key that ended leaves its version free", leaves_the_version_free, ENDS,
+        Row("U11", "the version of an expired key is reused", leaves_the_version_free, ENDS,
             story(stories.a_key_ends_and_is_made_anew)),
-        Row("U12", "what is due is not looked for after a restart",
+        Row("U12", "due keys are not found after a restart",
             looks_for_nothing_after_a_restart, ENDS, story(stories.all_start_anew)),
-        Row("U13", "a key that is written again keeps its old place, too", lives.files_twice, ENDS,
+        Row("U13", "an overwritten key keeps its old expiry index entry", lives.files_twice, ENDS,
             quiet),
-        Row("U14", "a write through a lock does not name the claim", turns.names_no_claim,
+        Row("U14", "a write under a lock does not check the claim", turns.names_no_claim,
             ("K4", "K5"), held(1, seconds=40.0)),
         Row("U15", "a claim gets its version like a conditional put", turns.overtakes,
             ("K4", "K5"), held(1, seconds=40.0)),
-        Row("U16", "who waits for a lock looks at the queue once", turns.looks_at_the_queue_once,
+        Row("U16", "a lock waiter reads the queue only once", turns.looks_at_the_queue_once,
             ("K4", "K5"), held(1, seconds=40.0)),
-        Row("U29", "a leader says first when the key just before is gone",
+        Row("U29", "a waiter gets the lock once its direct predecessor is gone",
             turns.says_first_too_early, ("K4", "K5"), held(1, seconds=40.0)),
-        Row("U17", "a holder is sure for the whole ttl", is_sure_for_the_whole_ttl, ("K5",),
+        Row("U17", "a holder trusts its lock for the full TTL", is_sure_for_the_whole_ttl, ("K5",),
             held(16)),
-        Row("U18", "a holder is sure from the answer on", is_sure_from_the_answer_on, ("test",),
-            tests("tests/simulation/test_locks.py::"
+        Row("U18", "a holder counts its TTL from the response",
+            is_sure_from_the_answer_on, ("test",), tests("tests/simulation/test_locks.py::"
                   "test_who_hears_late_that_it_has_its_place_is_not_sure_for_too_long")),
-        Row("U25", "the claim is looked at, and then is written", looks_and_then_writes,
+        Row("U25", "the claim check and the write are not atomic", looks_and_then_writes,
             ("K4", "K5"), held(8, seconds=40.0)),
-        Row("U26", "a renewal that finds no claim counts", renews_what_is_gone, ("test",),
+        Row("U26", "a renewal of a missing claim counts as a success",
+            renews_what_is_gone, ("test",),
             tests("tests/simulation/test_locks.py::test_a_body_ends_when_its_lock_is_lost")),
-        Row("U41", "a holder hears of its loss after a ttl", tells_after_a_ttl, ("test",),
+        Row("U41", "a holder learns of its loss only after the TTL", tells_after_a_ttl, ("test",),
             tests("tests/simulation/test_lock_outages.py::"
                   "test_who_is_inside_hears_of_the_loss_before_the_next_one_has_the_lock")),
-        Row("U42", "a late answer to a renewal does not count", hears_no_late_answer, ("test",),
+        Row("U42", "a late response to a renewal is ignored", hears_no_late_answer, ("test",),
             tests("tests/simulation/test_lock_outages.py::"
                   "test_a_lock_outlives_outages[0-answers_are_slow-10.0]")),
-        Row("U43", "the end of a lease asks for all at once", leaves_all_at_once, ("test",),
-            tests("tests/simulation/test_lock_outages.py::"
+        Row("U43", "closing a lease sends all its deletes concurrently",
+            leaves_all_at_once, ("test",), tests("tests/simulation/test_lock_outages.py::"
                   "test_the_end_of_a_lease_deletes_all_its_keys")),
-        Row("U44", "who waits for a lock hears what became of its claim", fails_as_its_claim_does,
+        Row("U44", "a lock waiter sees the errors of its claim requests", fails_as_its_claim_does,
             ("test",), tests("tests/simulation/test_lock_outages.py::"
                   "test_who_waits_hears_nothing_of_the_requests_that_are_made_for_it")),
-        Row("U45", "who entered a block is taken for who is inside",
+        Row("U45", "entering a lock's block is mistaken for still being in it",
             takes_who_entered_for_who_is_inside, ("test",),
             tests("tests/shardkv/client/recipes/test_blocking_locks.py::"
                   "test_a_lock_that_others_leave_is_waited_for_by_the_thread_that_took_it")),
-        Row("U27", "what a part writes late has lived since it was tried",
+        Row("U27", "a delayed participant's TTL starts before its write applies",
             late_part_has_lived_meanwhile, ENDS, story(stories.a_part_is_written_late)),
-        Row("U19", "a watch lists before it asks", watches.lists_before_it_asks, ("K6",), told(26)),
-        Row("U20", "a memory that was trimmed answers",
+        Row("U19", "a watch lists keys before it gets its cursor",
+            watches.lists_before_it_asks, ("K6",), told(26)),
+        Row("U20", "a trimmed change buffer is treated as complete",
             watches.answers_from_a_memory_that_was_trimmed, ("K6",), told(4)),
         Row("U21", "a leader does not compare epochs", watches.compares_no_epochs, ("K6",),
             told(1)),
-        Row("U22", "a leader remembers what it knew before another one led",
+        Row("U22", "a reelected leader reuses its old change buffer",
             remembers_over_elections, ("test",),
             tests("tests/simulation/test_watches.py::"
                   "test_who_leads_again_after_a_snapshot_remembers_nothing_of_before")),
-        Row("U23", "a watch follows right after a list", follows_right_after_a_list, ("test",),
+        Row("U23", "a watch skips its check after a listing", follows_right_after_a_list, ("test",),
             tests("tests/shardkv/client/test_watch_model.py::test_at_rest_a_watch_has_told_the_store")),
-        Row("U28", "a leader tells nothing of shards that are on their way",
+        Row("U28", "a leader reports no changes of outgoing shards",
             passes_over_what_leaves, ("test",),
             tests("tests/simulation/test_watches.py::"
                   "test_a_shard_that_is_on_its_way_is_watched_where_it_is")),
-        Row("U24", "a new leader ends at once what nobody could renew", no_grace, ("test",),
+        Row("U24", "a new leader expires keys without a grace period", no_grace, ("test",),
             tests("tests/simulation/test_ttl.py::"
                   "test_a_lease_outlives_ten_minutes_without_a_majority")),
     ]  # fmt: skip

@@ -30,11 +30,11 @@ CACHE = "tests/simulation/test_cache.py"
 
 _ROWS = (
     (
-        "W01", "what a leader has forgotten it claims to know", WATCHES,
+        "W01", "a leader treats evicted changes as still available", WATCHES,
         Edit("shardkv.server.change_feed", "(_, key), self.since = last", "(_, key), _ = last"),
     ),
     (
-        "W02", "an answer that is full lacks what changed in its last entry",
+        "W02", "a full reply omits the changes of its last entry",
         "tests/shardkv/server/test_change_feed.py::"
         "test_an_answer_that_is_full_ends_with_a_whole_entry",
         Edit(
@@ -44,11 +44,11 @@ _ROWS = (
         ),
     ),
     (
-        "W03", "a watch that has not begun waits until its program takes something", WATCHES,
+        "W03", "a watch does not start until the caller consumes events", WATCHES,
         Edit("shardkv.client.watches", "if stage is not Stage.LOST:", "if stage:"),
     ),
     (
-        "W04", "who waits does not hear that a shard left", LEFT,
+        "W04", "waiting watches are not notified when a shard leaves", LEFT,
         Edit(
             "shardkv.server.change_feed",
             "self._waiting.wake_all()  # some watches may need a redirect",
@@ -56,7 +56,7 @@ _ROWS = (
         ),
     ),
     (
-        "W05", "half of the voters decide which replica is wrong", VERDICTS,
+        "W05", "half of the voters can declare a replica divergent", VERDICTS,
         Edit(
             "shardkv.verify.comparison",
             "for node in camp) > len(voters)",
@@ -64,11 +64,11 @@ _ROWS = (
         ),
     ),
     (
-        "W06", "a replica is made anew while another one is silent", VERDICTS,
+        "W06", "a replica is re-created while another one is unresponsive", VERDICTS,
         Edit("shardkv.verify.scrubber", "and not again.skipped and", "and"),
     ),
     (
-        "W07", "states at marks of two terms are compared", VERDICTS,
+        "W07", "states captured in different terms are compared", VERDICTS,
         Edit(
             "shardkv.verify.comparison",
             "(told.index, told.term) != (marked.index, marked.term)",
@@ -76,15 +76,15 @@ _ROWS = (
         ),
     ),
     (
-        "W08", "data goes though nobody knows that the others have it", VERDICTS,
+        "W08", "a replica's data is deleted without proof that others have it", VERDICTS,
         Edit("shardkv.verify.replica_eviction", "now[1].term == mark.term and ", ""),
     ),
     (
-        "W09", "a difference is told for ever by who leads no more", INSPECTING,
+        "W09", "a former leader reports a divergence indefinitely", INSPECTING,
         Edit("shardkv.verify.scrubber", "if one[0] not in led]", "if not led]"),
     ),
     (
-        "W10", "a cleaner does not look again at a file that has just appeared", CLEANER,
+        "W10", "the collector does not recheck a newly committed file", CLEANER,
         Edit(
             "shardkv.node.file_gc",
             "if await clerk.files.names(record.key, file, None):  # c3",
@@ -92,11 +92,11 @@ _ROWS = (
         ),
     ),
     (
-        "W11", "a slow writer does not show that it lives", SLOW,
+        "W11", "a slow writer does not signal that it is alive", SLOW,
         Edit("shardkv.client.recipes.files", "if ms == 0:", "if ms is None:"),
     ),
     (
-        "W12", "a file appears though it was given up", CLEANER,
+        "W12", "an abandoned upload is still committed", CLEANER,
         Edit(
             "shardkv.client.recipes.files",
             "checks = [Version(record_key(self._id), self._record[0])]",
@@ -104,7 +104,7 @@ _ROWS = (
         ),
     ),
     (
-        "W13", "a backup may have a head without its chunks", FILES,
+        "W13", "a backup may contain a file's head without its chunks", FILES,
         Edit(
             "shardkv.client.recipes.files",
             "checks += [Version(key) for key in await self._one_a_group()]",
@@ -112,15 +112,15 @@ _ROWS = (
         ),
     ),
     (
-        "W14", "an old content ends while it is read", FILES,
+        "W14", "old file content expires while it is being read", FILES,
         Edit("shardkv.client.recipes.files", "loop.time() - self._looked > LOOK_SECONDS", "False"),
     ),
     (
-        "W15", "a lease takes its own write for another's", LEASES,
+        "W15", "a lease mistakes its own write for another client's", LEASES,
         Edit("shardkv.client.recipes.leases", " and key not in self._writing", ""),
     ),
     (
-        "W16", "a silent shard keeps a lease's other keys from being renewed", LEASES,
+        "W16", "an unresponsive shard blocks renewal of a lease's other keys", LEASES,
         Edit(
             "shardkv.client.recipes.leases",
             "if under_way is None or under_way.done():",
@@ -128,12 +128,12 @@ _ROWS = (
         ),
     ),
     (
-        "W17", "a holder counts from when it heard of its renewal",
+        "W17", "a holder counts its TTL from the renewal's response",
         "tests/shardkv/client/recipes/test_lock_claims.py",
         Edit("shardkv.client.recipes.lock_queue", "max(self.sent, sent)", "max(self.sent, now)"),
     ),
     (
-        "W18", "a snapshot has rows of two answers", TOGETHER,
+        "W18", "a snapshot mixes rows from two replies", TOGETHER,
         Edit(
             "shardkv.client.txn.snapshots",
             "if LOCKED not in reply.results:",
@@ -141,7 +141,7 @@ _ROWS = (
         ),
     ),
     (
-        "W19", "of two reads of a key one is told and the other checked", TOGETHER,
+        "W19", "of two reads of a key, one is returned and the other validated", TOGETHER,
         Edit(
             "shardkv.client.txn.optimistic",
             "notes.rows.setdefault(name, row)",
@@ -149,11 +149,11 @@ _ROWS = (
         ),
     ),
     (
-        "W20", "who comes first is told from the beginning of a long queue", LOCKS,
+        "W20", "the holder is chosen from only the start of a long queue", LOCKS,
         Edit("shardkv.server.locks", "if not queue.ended:", "if False:"),
     ),
     (
-        "W21", "what is due and was not read at once is looked at no more", LIFETIMES,
+        "W21", "due keys beyond the first scan are never expired", LIFETIMES,
         Edit(
             "shardkv.statemachine.ttl",
             "self.first, self._front = filed, self._place(filed, key)",
@@ -161,15 +161,15 @@ _ROWS = (
         ),
     ),
     (
-        "W22", "a cache keeps a value that its watch does not know", CACHE,
+        "W22", "a cache keeps a value that its watch does not track", CACHE,
         Edit("shardkv.client.recipes.cache", " and self._watch.knows(name, row.version)", ""),
     ),
     (
-        "W23", "a cache keeps what it read before its own write", CACHE,
+        "W23", "a cache keeps a value that it read before its own write", CACHE,
         Edit("shardkv.client.recipes.cache", "if not read.is_spoiled and self", "if self"),
     ),
     (
-        "W24", "who asks a cache after its write shares a read from before", CACHE,
+        "W24", "a cache read after a write joins a read from before it", CACHE,
         Edit("shardkv.client.recipes.cache", "is_good = not read.is_spoiled and ", "is_good = "),
     ),
 )  # fmt: skip

@@ -33,38 +33,38 @@ def begun_is_what_takes_no_part(patch: Patch) -> None:
 
 def rows() -> list[Row]:
     return [
-        Row("V01", "groups gather whatever their nodes have to do",
+        Row("V01", "leaders are colocated regardless of node load",
             lambda p: p.setattr(leader_placement, "CALM", 9.0), ("test",),
             tests("tests/shardkv/healing/test_planner.py::"
                   "test_groups_of_the_same_nodes_gather_at_one")),
-        Row("V02", "a group goes to a loop that it fills",
+        Row("V02", "a leader moves to an event loop that it would saturate",
             lambda p: p.setattr(leader_placement, "GAIN", -1.0),
             ("test",), tests("tests/shardkv/healing/test_planner.py::"
                              "test_leaderships_come_to_rest_whatever_the_load")),
-        Row("V03", "after a crash each group waits as long as it likes",
+        Row("V03", "colocated groups use independent election timeouts",
             each_replica_waits_as_it_likes, ("test",),
             tests("tests/simulation/test_leader_placement.py::"
                   "test_when_their_home_dies_groups_find_the_same_new_one")),
-        Row("V04", "a node that stops hands each group to whoever is furthest",
+        Row("V04", "a stopping node picks each group's successor separately",
             lambda p: p.setattr(RaftStatus, "successors", lambda self, now: {}), ("test",),
             tests("tests/simulation/test_leader_placement.py::"
                   "test_a_node_that_stops_hands_all_its_groups_to_one")),
-        Row("V05", "a replica moves for gain while another one lags",
+        Row("V05", "a replica is rebalanced while another one lags",
             lambda p: p.setattr(_Planner, "_is_well", lambda self, group: True), ("test",),
             tests("tests/shardkv/healing/test_growth.py::"
                   "test_a_replica_moves_only_while_all_is_well")),
-        Row("V06", "a group that left is founded anew", begun_is_what_takes_no_part, ("test",),
-            tests("tests/shardkv/healing/test_growth.py::"
+        Row("V06", "a group that has left is bootstrapped again",
+            begun_is_what_takes_no_part, ("test",), tests("tests/shardkv/healing/test_growth.py::"
                   "test_a_group_that_left_is_not_called_back")),
-        Row("V07", "spares get groups that relieve nobody",
+        Row("V07", "spare nodes get groups that relieve no other node",
             lambda p: p.setattr(growth, "RELIEF", -9.0), ("test",),
             tests("tests/shardkv/healing/test_growth.py::"
                   "test_groups_on_spares_and_others_relieve_the_fullest[3-1-1]")),
-        Row("V08", "who is full is so no more as soon as it is a little less full",
+        Row("V08", "the threshold for a full node has no hysteresis",
             lambda p: p.setattr(growth, "EASED", 0.0), ("test",),
             tests("tests/shardkv/healing/test_growth.py::"
                   "test_who_is_full_stays_so_until_well_below_the_limit")),
-        Row("V09", "growth gives back a copy that an operator took away",
+        Row("V09", "scale-out restores a replica that an operator removed",
             lambda p: p.setattr(replication_factor, "_with_factor", lambda wishes, gid,
                 copies: wishes),
             ("test",), tests("tests/shardkv/admin/test_replication_factor.py::"

@@ -9,17 +9,17 @@ SCAN = GATEWAY + "test_a_scan_that_goes_on_at_another_gateway_misses_no_key"
 
 _ROWS = (
     (
-        "Q10", "a script sees `python`",
+        "Q10", "a script can access `python`",
         Edit("shardkv.redis.commands.lua", "xpcall]])", "xpcall python]])"),
         "tests/shardkv/redis/test_scripts.py::test_scripts_see_nothing_by_which_they_could_get_out",
     ),
     (
-        "Q12", "an offset into a string has no bound",
+        "Q12", "a string offset is not limited",
         Edit("shardkv.redis.commands.strings", "    check_size(offset + len(part))\n", ""),
         BOUNDS + "test_any_argument_may_be_huge_negative_absent_or_no_number",
     ),
     (
-        "Q13", "a cursor that was forgotten answers 0",
+        "Q13", "an unknown scan cursor returns 0",
         Edit(
             "shardkv.redis.keyspace_commands",
             '        after = self._cursors.get(cursor, b"")',
@@ -29,13 +29,13 @@ _ROWS = (
         SCAN,
     ),
     (
-        "Q30", "all gateways count their cursors from 1",
+        "Q30", "all gateways number their cursors from 1",
         Edit("shardkv.redis.keyspace_commands", "self._last = rng.randrange(2**52)",
             "self._last = 0"),
         SCAN,
     ),
     (
-        "Q31", "all that a client asks for is read, though it takes no answers",
+        "Q31", "requests are read without limit from a client that reads no replies",
         Edit(
             "shardkv.redis.connection",
             "            if len(self._replies) >= self._window:\n",

@@ -7,28 +7,28 @@ from tests.scorecard.trials import Row, tests
 
 _ROWS = (
     (
-        "Q01", "a write says anew how long its key has left",
+        "Q01", "every write sets the key's remaining TTL again",
         "linearizable.py::test_a_counter_ends_in_time_however_often_it_is_written",
         "data.rows", "if seen.data is None or kept.ends != seen.ends:", "if True:",
     ),
     (
-        "Q02", "a value is used again after a run that was given up",
+        "Q02", "a cached value is reused after an aborted attempt",
         "linearizable.py::test_a_run_that_lacked_a_row_leaves_no_trace_in_a_remembered_value",
         "data.rows", " and not seen.value.effects", "",
     ),
     (
-        "Q03", "a remembered value answers whatever its version",
+        "Q03", "a cached value is used without checking its version",
         "linearizable.py::test_two_gateways_are_as_one_server[0]",
         "fast_path", " or known.row.version != life.version", "",
     ),
     (
-        "Q04", "what a command was told is appended, not its effect",
+        "Q04", "the appended record does not match the command's effect",
         "types.py::test_stored_effects_make_what_commands_left[0]",
         "commands.lists", "        value.splice(0, 0, items[::-1])",
         "        value.splice(0, 0, items[::-1]); value.effects[-1] = ('RPUSH', *items)",
     ),
     (
-        "Q05", "a waiter does not look again when its watch has begun",
+        "Q05", "a waiter does not recheck after its watch starts",
         "waiters.py::test_a_push_between_the_look_and_the_watch_is_found",
         "waiters", "self._changed([name])  # Cover any change from before the watch started.",
         "pass",
@@ -39,43 +39,43 @@ _ROWS = (
         "data.rows", "expected.update(watched)", "pass",
     ),
     (
-        "Q07", "the answers of a round go to the wrong clients",
+        "Q07", "the replies of a batch go to the wrong clients",
         "batching.py::test_a_hundred_clients_push_to_a_queue_in_two_log_entries",
         "batching", "left = iter(answers)", "left = reversed(answers)",
     ),
     (
-        "Q08", "an unknown outcome is to be tried again",
+        "Q08", "an unknown outcome is reported as retryable",
         "linearizable.py::test_a_write_that_may_yet_be_done_is_not_to_be_tried_again",
         "errors", 'f"OUTCOMEUNKNOWN ', 'f"TRYAGAIN ',
     ),
     (
-        "Q09", "pieces are deleted before the commit that drops them",
+        "Q09", "list segments are deleted before the commit that drops them",
         "list_segments.py::test_a_queue_is_whole_wherever_its_gateway_dies",
         "executor", "begun = self._time()",
         "await segment_gc.delete(self._kv, later); begun = self._time()",
     ),
     (
-        "Q11", "the keys of a channel have no braces",
+        "Q11", "the keys of a channel have no hash tag",
         "pubsub.py::test_messages_of_a_channel_keep_their_order",
         "data.pubsub_messages", 'xffpub{"', 'xffpub("',
     ),
     (
-        "Q14", "a busy gateway leaves no gap",
+        "Q14", "a busy gateway never backs off",
         "waiters.py::test_a_busy_gateway_lets_another_one_in",
         "contention_backoff", "if each.count >= each.allowed]", "if False]",
     ),
     (
-        "Q15", "what was taken for a client that has gone is not put back",
+        "Q15", "an item popped for a disconnected client is not put back",
         "waiters.py::test_a_client_that_goes_away_takes_nothing_whenever_it_goes",
         "waiters", "if words := undo_command(", "if words := [] and undoing(",
     ),
     (
-        "Q16", "a waiter that took nothing does not wake the next",
+        "Q16", "a waiter that popped nothing does not wake the next one",
         "waiters.py::test_waiters_that_take_nothing_pass_the_turn_on",
         "waiters", "elif waiter.is_due and waiter.kind is not Stream:", "elif False:",
     ),
     (
-        "Q17", "a short message passes a long one that had no room",
+        "Q17", "a short message overtakes a long one that did not fit",
         "pubsub.py::test_a_short_message_does_not_pass_long_ones_that_fill_an_answer",
         "..server.change_feed", "if fits else -1", "if fits else room",
     ),

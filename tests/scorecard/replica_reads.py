@@ -142,30 +142,31 @@ def rows() -> list[Row]:
     stories = "tests/simulation/test_weaker_reads.py::"
     reads = ("R14", "C1", "C2", "C6", "C9")
     return [
-        Row("J01", "a follower answers without asking its leader", read_on_a_follower, reads,
+        Row("J01", "a follower serves reads without querying its leader", read_on_a_follower, reads,
             readers()),
-        Row("J02", "a follower answers before it has applied what it must", followers_do_not_wait,
-            reads, readers()),
-        Row("J03", "a leader's answer commits whatever lies in the follower's log",
+        Row("J02", "a follower serves reads before it applies the read index",
+            followers_do_not_wait, reads, readers()),
+        Row("J03", "a ReadIndex response commits unverified follower entries",
             an_answer_commits_all_that_is_here, ("test",),
             tests("tests/raft/test_paper_reads.py::"
                   "test_what_another_leader_left_in_the_log_is_not_committed_by_an_answer")),
-        Row("J04", "the bound of stale reads is ignored", always_young, ("C6",), readers()),
-        Row("J05", "an answer makes young before it is applied",
+        Row("J04", "the staleness limit is ignored", always_young, ("C6",), readers()),
+        Row("J05", "a read index resets staleness before it is applied",
             an_answer_counts_before_it_is_applied, ("test", "C6"),
             tests("tests/raft/test_freshness.py::"
                   "test_an_answer_counts_once_its_index_is_applied")),
-        Row("J06", "a session's marks are ignored", marks_are_ignored, ("test", "C6"),
+        Row("J06", "causal tokens are ignored", marks_are_ignored, ("test", "C6"),
             tests("tests/shardkv/server/test_replica_reads.py::"
                   "test_what_a_session_has_seen_is_waited_for")),
-        Row("J07", "a session's marks are indexes without an epoch", marks_are_indexes_alone,
+        Row("J07", "causal tokens compare indexes without epochs", marks_are_indexes_alone,
             ("test", "C6"), tests("tests/shardkv/server/test_replica_reads.py::"
                                   "test_a_replica_of_an_older_epoch_covers_nothing")),
-        Row("J08", "a page of a shard that is not served", pages_of_whatever_is_here,
+        Row("J08", "a listing includes a shard that is not being served", pages_of_whatever_is_here,
             ("C9",), readers()),
-        Row("J09", "a list ends with the first page of each shard", pages_are_the_ends, ("test",),
+        Row("J09", "a listing stops after the first page of each shard",
+            pages_are_the_ends, ("test",),
             tests(stories + "test_a_page_is_a_thousand_rows_or_a_mebibyte")),
-        Row("H11", "an answer to a heartbeat confirms every group of its sender",
+        Row("H11", "a heartbeat response confirms every group of its sender",
             answers_confirm_every_group, ("test", "R14"),
             tests(stories + "test_an_answer_about_one_group_confirms_no_other")),
     ]  # fmt: skip

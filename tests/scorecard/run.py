@@ -91,9 +91,9 @@ def _where(trial: Trial, error: BaseException) -> str:
 
 def _in_words(name: str) -> str:
     return {
-        "test": "a scripted case",
+        "test": "a named test",
         "silent": "an assertion that stops the replica",
-        "start": "a healthy node that is refused",
+        "start": "a healthy node that refuses to start",
     }[name]
 
 
@@ -145,7 +145,7 @@ def wrong_canary() -> Line:
     good = "nothing" not in caught
     named = ", ".join(f"{name} ({times})" for name, times in sorted(caught.items()))
     return Line(
-        "canary", "commit = last index at append: every run must fail", CANARY_SEEDS,
+        "canary", "entries commit as soon as they are appended; every run must fail", CANARY_SEEDS,
         f"{'all runs' if good else 'NOT all runs'} caught by {named}", good,
     )  # fmt: skip
 
@@ -159,9 +159,9 @@ def harmless_canary() -> Line:
             played += 1
             error = _broken(rename_a_local, trial)
             failed += [f"{trial.name}: {error}"] if error is not None else []
-    told = f"failed: {failed[0]}" if failed else "no run failed: nothing caught, as it must be"
+    told = f"failed: {failed[0]}" if failed else "no run failed, as expected"
     return Line(
-        "canary", "a renamed local variable: no run may fail", played,
+        "canary", "a local variable is renamed; no run may fail", played,
         f"{told}; caught by nothing" if not failed else told, not failed,
     )  # fmt: skip
 
@@ -187,41 +187,44 @@ def _some(trials: Iterator[Trial], count: int) -> Iterator[Trial]:
 
 HEAD = """# Scorecard
 
-For whoever asks whether the tests would notice a mistake. Each safeguard of the code is broken on
-purpose, one at a time and from outside, and the table says what caught it.
+The scorecard is a mutation test that measures whether the tests would detect a bug. It patches out
+each safeguard in the code, one at a time, and records which check catches the mutation.
+`make scorecard` generates this file.
 
-A row's trials are played until one fails. The one that failed is played again with the safeguard
-whole, where it must be quiet. *Tries* is how many trials it took. Written by `make scorecard`.
+Each row runs its trials until one fails. That trial must then pass with the safeguard intact.
+*Trials* is the number of trials that were needed.
 
-What was run, in the last column:
+The last column names the check that failed and the trial that was running:
 
-- *R1*, *S3*, *L2* and such are the invariant that broke: `simulator/invariants.py`.
+- *R1*, *S3*, *L2* and similar IDs are invariants, defined in `simulator/invariants.py`.
 - *Group* is one Raft group under faults (`tests/support/chaos.py`).
-- *Hand-over model* is the pure state machines of three groups
+- *Migration model* runs the pure state machines of three groups
   (`tests/shardkv/migration/test_migration_model.py`).
-- *Groups' model* is the state machines again, and the clients' coordinator, with transactions over
-  several groups (`tests/shardkv/client/txn/test_cross_group_model.py`).
-- *Cluster* is the whole product, simulated (`python -m labs simulate`).
-- *Guests* write keys that end, *turns* are taken by a lock, *watches* are told what changes, each
-  in a simulated cluster (`simulator/ttl_checker.py`, `locked.py`, `watched.py`).
-- *Script* is a story told in steps, with the same invariants watching
+- *Transaction model* runs the same state machines and the client's coordinator with cross-group
+  transactions (`tests/shardkv/client/txn/test_cross_group_model.py`).
+- *Cluster* is a simulation of the whole system (`python -m labs simulate`).
+- *TTL workload*, *lock workload* and *watch workload* each run on a simulated cluster
+  (`simulator/ttl_checker.py`, `locked.py`, `watched.py`).
+- *Script* is a step-by-step scenario that checks the same invariants
   (`tests/raft/test_safeguards.py`, `tests/scorecard/scripts.py`,
   `tests/raft/test_field_bugs_*.py`).
-- *A scripted case* is a named test, where the real LevelDB, or a rule that needs no run, is what is
-  broken.
+- *A named test* is an ordinary pytest test. It is used if the mutation involves the real LevelDB or
+  a rule that can be tested without a simulation.
 
-K rows are safeguards of this code that no list had.
+The K rows are safeguards of this implementation that were not on the original lists.
 
-| safeguard | broken so | tries | caught |
+| Safeguard | Mutation | Trials | Result |
 |---|---|---|---|
 """
 
 
 def main() -> int:
     arguments = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
-    arguments.add_argument("--only", nargs="*", default=None, metavar="ID", help="these rows alone")
+    arguments.add_argument("--only", nargs="*", default=None, metavar="ID", help="run only these")
     arguments.add_argument("--write", type=Path, default=None, metavar="FILE")
-    arguments.add_argument("--minutes", type=float, default=25.0, help="begin no row after so long")
+    arguments.add_argument(
+        "--minutes", type=float, default=25.0, help="start no new row after this many minutes"
+    )
     chosen = arguments.parse_args()
     logging.disable(logging.CRITICAL)
     began, lines, first_tries = time.monotonic(), [], []
@@ -236,7 +239,7 @@ def main() -> int:
     table = {row.id: row for row in rows()}
     for id_ in sorted({*LISTED, *table}) if chosen.only is None else chosen.only:
         if id_ in NOT_THERE:
-            tell(Line(id_, NOT_THERE[id_], 0, "not tried: there is nothing to break", True))
+            tell(Line(id_, NOT_THERE[id_], 0, "not tried: the safeguard does not exist", True))
         elif id_ not in table:
             tell(Line(id_, "", 0, "not tried", False))
         elif time.monotonic() - began > chosen.minutes * 60:

@@ -20,7 +20,7 @@ from tests.scorecard import (
 from tests.scorecard.trials import Row, chaos, scripted
 
 NOT_THERE: dict[str, str] = {}
-"""Safeguards of parts that do not exist."""
+"""Safeguards of components that do not exist, with the reason for each."""
 
 _IDS = (
     "A01 A03 A06 A07 A09 A11 A14 A16 A17 A19 A24 A26 A30 A31 A32 A33 A34 "
@@ -40,7 +40,7 @@ _IDS = (
     "W20 W21 W22 W23 W24"
 )
 LISTED = _IDS.split()
-"""Every safeguard that the table must speak of; one without a row is `not tried`."""
+"""IDs that the table must include. An ID without a row is reported as `not tried`."""
 
 
 def _consensus() -> list[Row]:
@@ -57,7 +57,7 @@ def _consensus() -> list[Row]:
 
 
 def rows() -> list[Row]:
-    """All rows, in order of their ids."""
+    """Return all rows, sorted by ID."""
     every = (
         *_consensus(),
         *sharding.rows(),

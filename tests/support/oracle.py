@@ -13,14 +13,14 @@ It checks these invariants:
 - R4: A leader never truncates its log.
 - R5: A new leader has all committed entries.
 - R6: All replicas apply the same sequence.
-- R7: A replica's log indexes (such as commit and applied) are correctly ordered.
+- R7: The log indexes satisfy start <= applied <= commit <= last.
 - R8: No committed entry is lost.
 - R9: State is durable before a message that depends on it is sent.
 - R10: The commit rule holds.
 - R11: The rules for membership changes hold.
 - R14: Reads are not stale.
 - R16: Leadership transfers terminate.
-- R17: A replica sends only the messages that its role allows.
+- R17: A message carries a term that its sender has reached, and only leaders send appends.
 - R18: A restart finds all durable state.
 - C3: No command is applied twice.
 - C4: Replies to clients are accurate.
