@@ -1,6 +1,4 @@
-"""Tests that `constraints.txt` pins everything the Makefile installs, within the declared
-ranges.
-"""
+"""Tests that `constraints.txt` pins all that the Makefile installs within the declared ranges."""
 
 import os
 import re

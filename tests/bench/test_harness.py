@@ -1,6 +1,4 @@
-"""Tests that the benchmark harness runs on real clusters and never counts a failure as a
-success.
-"""
+"""Tests that the benchmark harness runs on real clusters and counts no failure as a success."""
 
 import json
 import shutil

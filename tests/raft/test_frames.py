@@ -1,6 +1,4 @@
-"""Tests for frames between nodes. Corrupt frames and those of other clusters are counted and
-dropped.
-"""
+"""Tests for frames between nodes, and for counting and dropping corrupt or foreign ones."""
 
 from zlib import crc32
 

@@ -1,4 +1,4 @@
-"""Tests that a group with slow or stalled disks still elects leaders and serves every member."""
+"""Tests for elections, replication and reads in a group whose disks are slow or stalled."""
 
 import asyncio
 from contextlib import suppress

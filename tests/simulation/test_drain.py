@@ -1,6 +1,4 @@
-"""Tests for cordons and drains in virtual time, with the real commands, healer and admin
-service.
-"""
+"""Tests for simulated cordons and drains with the real commands, healer and admin service."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine

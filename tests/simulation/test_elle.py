@@ -1,6 +1,4 @@
-"""Tests that the exported transaction history, in Elle's format, suffices for an external
-checker.
-"""
+"""Tests that the transaction history in Elle's format is sufficient for an external checker."""
 
 import re
 from collections.abc import Sequence

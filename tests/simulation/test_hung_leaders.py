@@ -1,6 +1,4 @@
-"""Tests that long polls promptly follow a new leader when the old one hangs with open
-connections.
-"""
+"""Tests that long polls promptly follow a new leader if the old one hangs but stays connected."""
 
 import asyncio
 from collections.abc import Awaitable, Callable

@@ -1,6 +1,4 @@
-"""Tests that the invariant table defines every printed ID and that the checkers detect
-violations.
-"""
+"""Tests that every printed invariant ID is defined and that the checkers detect violations."""
 
 import ast
 import json

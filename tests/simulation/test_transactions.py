@@ -1,6 +1,4 @@
-"""Tests that transactions are atomic and applied once under simulated faults and with older
-nodes.
-"""
+"""Tests for atomic, exactly-once transactions under simulated faults and with older nodes."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,6 +1,4 @@
-"""Tests that a group counts as healthy only if it serves its shards, not just if it has a
-leader.
-"""
+"""Tests that a group's health depends on serving its shards, not just on having a leader."""
 
 import asyncio
 

@@ -1,6 +1,4 @@
-"""Tests that the requests new users try first either work or return the correct form in an
-error.
-"""
+"""Tests that common first requests either work or get an error that shows the correct form."""
 
 from pathlib import Path
 

@@ -1,6 +1,4 @@
-"""Tests that a node reads from its own replica only if a regular client would get the same
-result.
-"""
+"""Tests that a node reads its own replica only if a regular client would get the same result."""
 
 import asyncio
 from pathlib import Path

@@ -1,6 +1,4 @@
-"""Tests that commands with any arguments use bounded time and memory and cause no internal
-error.
-"""
+"""Tests that no command arguments cause unbounded time, memory use or an internal error."""
 
 import asyncio
 import shlex

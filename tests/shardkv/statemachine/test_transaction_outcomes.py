@@ -1,6 +1,4 @@
-"""Tests for how a home shard (coordinator) stores transaction outcomes and `Forget` removes
-them.
-"""
+"""Tests for how a home shard (coordinator) stores outcomes and how `Forget` removes them."""
 
 from shardctrler.types import ShardId
 from shardkv.protocol.commands import (

@@ -1,6 +1,4 @@
-"""Tests for a node's verify service: how long it holds captured states and when it stops a
-replica.
-"""
+"""Tests for a node's verify service: holding captured states and stopping divergent replicas."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
