@@ -263,7 +263,7 @@ def test_the_pages_are_there() -> None:
     played = sections()
 
     assert {"Replace a dead node", "Replication factor", "Rolling restart"} <= set(played)
-    assert {"Self-healing", "Which read to use"} <= set(played)
+    assert {"Self-healing", "Read consistency"} <= set(played)
     assert all(
         any(isinstance(step, Command | Program) for step in steps) for steps in played.values()
     )
