@@ -67,7 +67,7 @@ _ROWS = (
     (
         "Q15", "an item popped for a disconnected client is not put back",
         "waiters.py::test_a_client_that_goes_away_takes_nothing_whenever_it_goes",
-        "waiters", "if words := undo_command(", "if words := [] and undoing(",
+        "waiters", "if words := undo_command(", "if words := [] and undo_command(",
     ),
     (
         "Q16", "a waiter that popped nothing does not wake the next one",
