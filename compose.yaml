@@ -1,10 +1,10 @@
-# A cluster of 3 nodes on this machine; the file below says what they are told.
+# A three-node cluster on this machine. The included file defines the nodes.
 #
 #     docker compose up --build --detach --wait
 #     docker compose exec kv-0 shardkv status
 #
-# Whoever connects may do everything. deploy/compose/protected.3.yaml adds users, and
-# deploy/compose/redis.yaml a gateway for programs that speak the Redis protocol.
+# Authentication is disabled, so every client has full access. Add deploy/compose/protected.3.yaml
+# to enable authentication, and deploy/compose/redis.yaml to run a Redis gateway.
 
 # An included file's name is ignored, so it is repeated here: both files must use the same volumes.
 name: shardkv-3

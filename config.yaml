@@ -1,5 +1,5 @@
-# What all nodes of compose.yaml are set to. It takes any key of config.example.yaml but `node`, `client`
-# and `seeds`, which the containers are told by their environment. After a change:
+# Settings shared by all nodes in compose.yaml. Every key of config.example.yaml is allowed except
+# `node`, `client` and `seeds`, which are set through environment variables. To apply a change, run:
 #
 #     docker compose restart
 

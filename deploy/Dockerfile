@@ -1,6 +1,6 @@
-# A node, or a gateway for Redis clients (`redis` instead of `auto`):
-# `docker build --file deploy/Dockerfile --tag shardkv .` in the root of the sources.
-# A node needs one writable directory, /var/lib/shardkv; run it with a read-only root.
+# The image runs a node by default, or the Redis gateway with the command `redis` instead of `auto`.
+# To build it, run `docker build --file deploy/Dockerfile --tag shardkv .` in the repository root. A
+# node writes only to /var/lib/shardkv, so run it with a read-only root filesystem.
 
 FROM python:3.12-slim-bookworm AS build
 # mypyc needs a C compiler. plyvel has wheels only for x86-64; elsewhere it needs a C++ compiler and
@@ -17,8 +17,8 @@ COPY labrpc labrpc
 COPY shardctrler shardctrler
 COPY shardkv shardkv
 COPY labs labs
-# The variable turns on the compiled build (`hatch_build.py`). The last command fails unless the
-# compiled modules load.
+# HATCH_BUILD_HOOK_ENABLE_CUSTOM enables the compiled build (see `hatch_build.py`). The last command
+# verifies that the compiled modules load.
 RUN python -m venv /opt/shardkv \
     && HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 /opt/shardkv/bin/pip install --no-cache-dir '.[fast,redis]' \
     && /opt/shardkv/bin/pip check \

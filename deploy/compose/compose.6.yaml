@@ -1,19 +1,20 @@
-# 6 nodes on one machine, to try it and to develop against it:
+# A six-node cluster on one machine, for evaluation and development:
 #
 #     docker compose --file deploy/compose/compose.6.yaml up --build --detach --wait
 #     docker compose --file deploy/compose/compose.6.yaml exec kv-0 shardkv status
 #     curl --request PUT --header 'Content-Type: application/octet-stream' --data-binary hello \
 #         http://127.0.0.1:7402/kv/greeting
 #
-# Each node is told a zone, so that you see how copies are kept apart; all are on this machine.
+# Each node is assigned a zone to demonstrate replica placement across failure domains, although all
+# nodes run on this machine.
 #
-# The client and HTTP ports are published on this machine's loopback with the numbers that `shardkv up`
-# uses, so `shardkv.connect("127.0.0.1:7400")` works. The client then connects to the nodes' fixed
-# addresses, which the host can reach with Docker Engine on Linux. With Docker Desktop or rootless
-# Docker, use compose.desktop.yaml.
+# The client and HTTP ports are published on the host's loopback interface with the same port
+# numbers as `shardkv up`, so `shardkv.connect("127.0.0.1:7400")` works. The client then connects to
+# the nodes' fixed addresses, which the host can reach with Docker Engine on Linux. With Docker
+# Desktop or rootless Docker, use compose.desktop.yaml.
 #
-# The nodes talk without TLS on their own network. If 10.74.76.0/24 is taken, replace it throughout
-# this file. For TLS see docs/deployment.md, and for users protected.6.yaml.
+# The nodes communicate without TLS on a private network. If 10.74.76.0/24 is in use, replace it
+# throughout this file. See docs/deployment.md for TLS and protected.6.yaml for authentication.
 
 name: shardkv-6
 
@@ -31,7 +32,8 @@ x-node: &node
   stop_signal: SIGTERM
   stop_grace_period: 15s
 
-x-config: &config ../../config.yaml:/etc/shardkv/config.yaml:ro  # edit it, then `docker compose restart`
+# After editing config.yaml, run `docker compose restart`.
+x-config: &config ../../config.yaml:/etc/shardkv/config.yaml:ro
 
 x-settings: &settings
   SHARDKV_CONFIG: /etc/shardkv/config.yaml

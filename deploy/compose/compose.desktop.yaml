@@ -5,9 +5,10 @@
 #     export COMPOSE_FILE=deploy/compose/compose.desktop.yaml
 #     docker compose up --build --detach --wait
 #
-# The nodes share one network namespace and advertise loopback addresses, which are published under
-# the same numbers. So `shardkv.connect("127.0.0.1:7400")` works on the host, and in any container with
-# `network_mode: service:kv-network`. protected.3.yaml can be added; redis.yaml needs compose.3.yaml.
+# The nodes share one network namespace and advertise loopback addresses, whose ports are published
+# unchanged. As a result, `shardkv.connect("127.0.0.1:7400")` works on the host and in any container
+# with `network_mode: service:kv-network`. You can combine this file with protected.3.yaml, but
+# redis.yaml requires compose.3.yaml.
 
 name: shardkv-3
 
@@ -24,7 +25,8 @@ x-container: &container
   security_opt: ["no-new-privileges:true"]
   stop_grace_period: 15s
 
-x-config: &config ../../config.yaml:/etc/shardkv/config.yaml:ro  # edit it, then `docker compose restart kv-0 kv-1 kv-2`
+# After editing config.yaml, run `docker compose restart kv-0 kv-1 kv-2`.
+x-config: &config ../../config.yaml:/etc/shardkv/config.yaml:ro
 
 x-settings: &settings
   SHARDKV_CONFIG: /etc/shardkv/config.yaml
@@ -35,7 +37,7 @@ x-settings: &settings
   SHARDKV_INSECURE_LISTEN: "true"
 
 services:
-  # Owns the network namespace, which then survives the restart of any node.
+  # This container owns the network namespace, so that the namespace survives node restarts.
   kv-network:
     <<: *container
     entrypoint: [sleep, infinity]

@@ -1,14 +1,15 @@
-# Beside compose.6.yaml: a new cluster asks everybody who they are, and has the operator `admin`.
+# Override file for compose.6.yaml. It bootstraps a new cluster with authentication enabled and
+# creates the operator account `admin`.
 #
-#     mkdir --mode=700 secrets                  # in the root; this mode keeps other accounts out
+#     mkdir --mode=700 secrets                  # in the repository root; only you have access
 #     openssl rand -base64 18 > secrets/admin-password
 #     openssl rand -hex 32 > secrets/node-secret
-#     chmod 644 secrets/*                       # the containers' user, 65532, reads them
+#     chmod 644 secrets/*                       # the containers read them as UID 65532
 #     export COMPOSE_FILE=deploy/compose/compose.6.yaml:deploy/compose/protected.6.yaml
 #     docker compose up --build --detach --wait
 #     docker compose exec kv-0 shardkv user list
 #
-# There is no TLS here, so programs outside the containers need SHARDKV_CLEAR_LOGIN=true.
+# TLS is disabled, so clients outside the containers must set SHARDKV_CLEAR_LOGIN=true.
 
 x-protected: &protected
   environment:

@@ -1,15 +1,18 @@
-# Beside compose.3.yaml: a gateway for a program that speaks the Redis protocol. The two share a network
-# namespace, so only the program can reach the gateway, at 127.0.0.1:6379. Put yours in place of `app`.
+# Override file for compose.3.yaml that adds a Redis gateway. The gateway shares a network namespace
+# with your application, so only the application can reach it, at 127.0.0.1:6379. Replace the `app`
+# service with your application.
 #
 #     export COMPOSE_FILE=deploy/compose/compose.3.yaml:deploy/compose/redis.yaml
 #     docker compose up --build --detach --wait
 #     docker compose run --rm app SET greeting hello
 #
-# The gateway keeps nothing and has no secret. Where there are users, the program shows its token by AUTH.
+# The gateway is stateless and holds no credentials. If the cluster requires authentication, the
+# application sends its token with AUTH.
 
 services:
-  # Owns the network namespace that the gateway and the program share. Docker gives a container a new
-  # namespace when it restarts, so a program in the gateway's own namespace would be cut off.
+  # This container owns the network namespace that the gateway and the application share. Docker
+  # creates a new namespace when a container restarts, so if the gateway owned the namespace,
+  # restarting it would disconnect the application.
   redis-network:
     image: shardkv:0.4.0
     build:
@@ -30,11 +33,11 @@ services:
     build:
       context: ../..
       dockerfile: deploy/Dockerfile
-    # The image's health check asks at that port.
+    # The image's health check probes the HTTP port 7402.
     command: [redis, --listen, "127.0.0.1:6379", --http, "127.0.0.1:7402"]
     environment:
       SHARDKV_ENDPOINTS: 10.74.74.10:7400,10.74.74.11:7400,10.74.74.12:7400
-      SHARDKV_CLEAR_LOGIN: "true"  # the nodes speak no TLS
+      SHARDKV_CLEAR_LOGIN: "true"  # the nodes do not use TLS
     network_mode: service:redis-network
     init: true
     restart: unless-stopped

@@ -1,8 +1,9 @@
-# A program that speaks the Redis protocol, with a gateway in its pod at 127.0.0.1:6379. Copy the container
-# `redis` and its volume into your own Deployment or chart. It needs Kubernetes 1.29 or later.
+# An example application with the Redis gateway as a sidecar at 127.0.0.1:6379. Copy the `redis`
+# container and its volume into your own Deployment or chart. Requires Kubernetes 1.29 or later.
 #
-# The secret `app-tls` has tls.crt, tls.key and ca.crt of a client. Never give it the nodes' certificate:
-# whoever shows that may do everything. Where there are users, the program shows its token by AUTH.
+# The Secret `app-tls` holds a client's tls.crt, tls.key and ca.crt. Never use the node certificate
+# here, because it grants full access. If the cluster requires authentication, the application sends
+# its token with AUTH.
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -22,7 +23,7 @@ spec:
       initContainers:
         - name: redis
           image: "shardkv:0.4.0"
-          # So it is a sidecar: it listens before the program starts, and stops after it.
+          # A native sidecar starts listening before the application starts, and stops after it.
           restartPolicy: Always
           args: [redis, --listen, "127.0.0.1:6379", --http, "127.0.0.1:7402"]
           env:

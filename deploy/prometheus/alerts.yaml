@@ -1,6 +1,6 @@
-# Alert rules for shardkv clusters. Each is scraped by a job of its own whose name begins with `shardkv`:
-# all of them have groups 0, 1 and 2, and the job tells them apart.
-# What to do about each stands in docs/monitoring.md.
+# Alerting rules for shardkv. Scrape each cluster with its own job, whose name must start with
+# `shardkv`. Clusters use the same group IDs (0, 1, 2, ...), so the rules distinguish them by job.
+# See docs/monitoring.md for how to respond to each alert.
 groups:
   - name: shardkv
     rules:
@@ -9,7 +9,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is down or unreachable"
       - alert: ShardkvNodeGone
         expr: |
           group by (job, node) (max_over_time(shardkv_node_info[1h]))
@@ -17,7 +17,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node }} is no longer scraped: it is away, or was removed within the hour"
+          summary: "{{ $labels.node }} is no longer a scrape target: it is missing or was removed in the last hour"
       - alert: ShardkvGroupWithoutLeader
         expr: |
           max by (job, group) (shardkv_raft_has_leader) == 0
@@ -28,25 +28,25 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "group {{ $labels.group }} has no leader: its shards are not served"
+          summary: "group {{ $labels.group }} has no leader, so its shards are unavailable"
       - alert: ShardkvShardsNotServed
         expr: max by (job, group) (shardkv_shards_not_served) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "group {{ $labels.group }} has a leader, and does not serve {{ $value }} of its shards"
+          summary: "group {{ $labels.group }} has a leader but is not serving {{ $value }} of its shards"
       - alert: ShardkvKeysLocked
         expr: max by (job, group) (shardkv_transaction_unheard) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "keys of group {{ $labels.group }} wait for a transaction whose home does not answer"
+          summary: "keys of group {{ $labels.group }} are locked by a transaction whose home shard (coordinator) is unresponsive"
       - alert: ShardkvNodeNotReady
         expr: shardkv_ready == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is not ready; GET /readyz says why"
+          summary: "{{ $labels.instance }} is not ready; see GET /readyz for the reason"
       - alert: ShardkvReplicaStopped
         expr: shardkv_raft_stopped == 1
         labels: {severity: critical}
@@ -58,18 +58,18 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "group {{ $labels.group }} lacks {{ $value }} of its copies"
+          summary: "group {{ $labels.group }} is under-replicated: {{ $value }} below its replication factor"
       - alert: ShardkvManyElections
         expr: sum by (job, group) (increase(shardkv_raft_elections_won_total[10m])) > 5
         labels: {severity: warning}
         annotations:
-          summary: "group {{ $labels.group }} changes its leader again and again"
+          summary: "group {{ $labels.group }} has frequent leader changes"
       - alert: ShardkvFollowerFarBehind
         expr: max by (job, group, member) (shardkv_raft_follower_lag_entries) > 10000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} is far behind in group {{ $labels.group }}"
+          summary: "{{ $labels.member }} lags far behind the leader of group {{ $labels.group }}"
       - alert: ShardkvShardStuck
         expr: |
           sum by (job, group, phase) (
@@ -78,67 +78,67 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "shards of group {{ $labels.group }} have been {{ $labels.phase }} for 10 minutes"
+          summary: "shards of group {{ $labels.group }} have been stuck in phase {{ $labels.phase }} for 10 minutes"
       - alert: ShardkvSlowDisk
         expr: |
           histogram_quantile(0.99, sum by (le, job, instance) (rate(shardkv_fsync_seconds_bucket[5m]))) > 0.25
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "one sync in a hundred takes more than 250 ms on {{ $labels.instance }}"
+          summary: "p99 fsync latency on {{ $labels.instance }} exceeds 250 ms"
       - alert: ShardkvReplicasDiffer
         expr: shardkv_shards_differing > 0
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "replicas of groups that {{ $labels.instance }} leads hold different data"
+          summary: "replicas of groups that {{ $labels.instance }} leads have diverged"
       - alert: ShardkvDiskNearlyFull
         expr: shardkv_disk_free_bytes / shardkv_disk_total_bytes < 0.1
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "less than 10 % of the disk of {{ $labels.instance }} is free"
+          summary: "the disk of {{ $labels.instance }} has less than 10% free space"
       - alert: ShardkvDiskFull
         expr: shardkv_disk_full == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} takes no clients' writes: its disk is below free_percent_min"
+          summary: "{{ $labels.instance }} is rejecting client writes because its free disk space is below free_percent_min"
       - alert: ShardkvWritesKept
         expr: shardkv_kept_age_seconds > 300 or shardkv_kept_damaged > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} keeps writes that no other disk has"
+          summary: "{{ $labels.instance }} holds undelivered or corrupt hinted writes that are not replicated"
       - alert: ShardkvCertificateExpires
         expr: shardkv_tls_not_after_seconds - time() < 1209600
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "a certificate of {{ $labels.instance }}, or its CA's, expires within 14 days"
+          summary: "the TLS certificate or CA certificate of {{ $labels.instance }} expires within 14 days"
       - alert: ShardkvRightsOld
         expr: (shardkv_access_age_seconds and shardkv_access_version != 0) > 30
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not hear the controller, and may let in who was removed"
+          summary: "{{ $labels.instance }} cannot refresh permissions from the controller and may accept removed users"
       - alert: ShardkvManyRefusals
         expr: sum by (job, instance) (rate(shardkv_access_refusals_total[5m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses logins or calls; its audit.log says whose"
+          summary: "{{ $labels.instance }} is denying many logins or requests; see its audit.log for the callers"
       - alert: ShardkvAuditLost
         expr: increase(shardkv_audit_lost_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "lines are missing in the audit.log of {{ $labels.instance }}"
+          summary: "lines were dropped from the audit.log of {{ $labels.instance }}"
       - alert: ShardkvTurnsAway
         expr: sum by (job, instance) (rate(shardkv_operations_rejected_total[5m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} turns operations away"
+          summary: "{{ $labels.instance }} is rejecting operations"
       - alert: ShardkvHttpErrors
         expr: |
           sum by (job, instance) (
@@ -149,4 +149,4 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "more than 5 % of the HTTP requests to {{ $labels.instance }} fail"
+          summary: "more than 5% of HTTP requests to {{ $labels.instance }} are failing"

@@ -1,8 +1,8 @@
-# What fires, and what does not: `promtool test rules alerts_test.yaml`, in this directory.
+# Unit tests for alerts.yaml. Run `promtool test rules alerts_test.yaml` in this directory.
 rule_files: [alerts.yaml]
 evaluation_interval: 30s
 tests:
-  - name: a node is away
+  - name: a node is down
     interval: 30s
     input_series:
       - {series: 'up{job="shardkv", instance="n1:7402"}', values: "1 1 0x20"}
@@ -14,9 +14,9 @@ tests:
         alertname: ShardkvNodeDown
         exp_alerts:
           - exp_labels: {severity: warning, job: shardkv, instance: "n1:7402"}
-            exp_annotations: {summary: "n1:7402 does not answer"}
+            exp_annotations: {summary: "n1:7402 is down or unreachable"}
 
-  - name: a group without leader is told once, whoever sees it; one of which a node knows none is not
+  - name: a leaderless group fires one alert, and none fires if any node knows a leader
     interval: 15s
     input_series:
       - {series: 'shardkv_raft_has_leader{group="1", instance="n1"}', values: "1 1 0x20"}
@@ -29,9 +29,9 @@ tests:
         alertname: ShardkvGroupWithoutLeader
         exp_alerts:
           - exp_labels: {severity: critical, group: "1"}
-            exp_annotations: {summary: "group 1 has no leader: its shards are not served"}
+            exp_annotations: {summary: "group 1 has no leader, so its shards are unavailable"}
 
-  - name: a cluster whose groups are well hides no other's
+  - name: a healthy cluster does not mask a leaderless group in another cluster
     interval: 15s
     input_series:
       - {series: 'shardkv_raft_has_leader{group="1", instance="n1", job="shardkv"}', values: "1 1 0x20"}
@@ -41,9 +41,9 @@ tests:
         alertname: ShardkvGroupWithoutLeader
         exp_alerts:
           - exp_labels: {severity: critical, group: "1", job: shardkv}
-            exp_annotations: {summary: "group 1 has no leader: its shards are not served"}
+            exp_annotations: {summary: "group 1 has no leader, so its shards are unavailable"}
 
-  - name: a group that is led and serves nobody, and one that took up a configuration a little late
+  - name: unserved shards fire an alert, but a briefly delayed configuration does not
     interval: 30s
     input_series:
       - {series: 'shardkv_shards_not_served{group="1", instance="n1"}', values: "0 32x20"}
@@ -53,9 +53,9 @@ tests:
         alertname: ShardkvShardsNotServed
         exp_alerts:
           - exp_labels: {severity: critical, group: "1"}
-            exp_annotations: {summary: "group 1 has a leader, and does not serve 32 of its shards"}
+            exp_annotations: {summary: "group 1 has a leader but is not serving 32 of its shards"}
 
-  - name: keys that wait for a transaction's home, and some that did for a moment
+  - name: keys blocked by an unresponsive coordinator fire an alert, but a brief wait does not
     interval: 30s
     input_series:
       - {series: 'shardkv_transaction_unheard{group="1", instance="n1"}', values: "0 2x20"}
@@ -65,9 +65,9 @@ tests:
         alertname: ShardkvKeysLocked
         exp_alerts:
           - exp_labels: {severity: critical, group: "1"}
-            exp_annotations: {summary: "keys of group 1 wait for a transaction whose home does not answer"}
+            exp_annotations: {summary: "keys of group 1 are locked by a transaction whose home shard (coordinator) is unresponsive"}
 
-  - name: a node that is no target any more, as a pod that is nowhere
+  - name: a node disappears from the scrape targets, as an unscheduled pod does
     interval: 1m
     input_series:
       - {series: 'shardkv_node_info{node="n1", job="shardkv"}', values: "1x5 stale _x20"}
@@ -78,9 +78,9 @@ tests:
         alertname: ShardkvNodeGone
         exp_alerts:
           - exp_labels: {severity: warning, node: n1, job: shardkv}
-            exp_annotations: {summary: "n1 is no longer scraped: it is away, or was removed within the hour"}
+            exp_annotations: {summary: "n1 is no longer a scrape target: it is missing or was removed in the last hour"}
 
-  - name: a group with one copy of three, and one with as many as were wished for
+  - name: only a group below its replication factor fires an alert
     interval: 1m
     input_series:
       - {series: 'shardkv_raft_voters{group="1", instance="n1"}', values: "1x30"}
@@ -93,9 +93,9 @@ tests:
         alertname: ShardkvFewCopies
         exp_alerts:
           - exp_labels: {severity: warning, group: "1"}
-            exp_annotations: {summary: "group 1 lacks 2 of its copies"}
+            exp_annotations: {summary: "group 1 is under-replicated: 2 below its replication factor"}
 
-  - name: a certificate that expires soon, and one that does not
+  - name: only a certificate that expires soon fires an alert
     interval: 1m
     input_series:
       - {series: 'shardkv_tls_not_after_seconds{instance="n1"}', values: "864000x10"}
@@ -105,9 +105,9 @@ tests:
         alertname: ShardkvCertificateExpires
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
-            exp_annotations: {summary: "a certificate of n1, or its CA's, expires within 14 days"}
+            exp_annotations: {summary: "the TLS certificate or CA certificate of n1 expires within 14 days"}
 
-  - name: writes that a node has kept for long
+  - name: only old hinted writes fire an alert
     interval: 1m
     input_series:
       - {series: 'shardkv_kept_age_seconds{instance="n1"}', values: "0+60x10"}
@@ -117,9 +117,9 @@ tests:
         alertname: ShardkvWritesKept
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
-            exp_annotations: {summary: "n1 keeps writes that no other disk has"}
+            exp_annotations: {summary: "n1 holds undelivered or corrupt hinted writes that are not replicated"}
 
-  - name: a node that is not ready for long, and one that starts
+  - name: a node that stays unready fires an alert, but a starting node does not
     interval: 30s
     input_series:
       - {series: 'shardkv_ready{instance="n1"}', values: "0x20"}
@@ -129,9 +129,9 @@ tests:
         alertname: ShardkvNodeNotReady
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
-            exp_annotations: {summary: "n1 is not ready; GET /readyz says why"}
+            exp_annotations: {summary: "n1 is not ready; see GET /readyz for the reason"}
 
-  - name: a replica that has stopped is told at once
+  - name: a stopped replica fires an alert immediately
     interval: 30s
     input_series:
       - {series: 'shardkv_raft_stopped{group="1", instance="n1"}', values: "0 1 1"}
@@ -143,7 +143,7 @@ tests:
           - exp_labels: {severity: critical, group: "1", instance: n1}
             exp_annotations: {summary: "the replica of group 1 on n1 has stopped"}
 
-  - name: a leader that changes again and again, counted over all nodes; one change is none
+  - name: elections are summed over all nodes, and a single election fires no alert
     interval: 1m
     input_series:
       - {series: 'shardkv_raft_elections_won_total{group="1", instance="n1"}', values: "0 1 2 3 4 4 4 4 4 4 4 4"}
@@ -154,9 +154,9 @@ tests:
         alertname: ShardkvManyElections
         exp_alerts:
           - exp_labels: {severity: warning, group: "1"}
-            exp_annotations: {summary: "group 1 changes its leader again and again"}
+            exp_annotations: {summary: "group 1 has frequent leader changes"}
 
-  - name: a follower far behind, and one that catches up
+  - name: a lagging follower fires an alert unless it catches up
     interval: 1m
     input_series:
       - {series: 'shardkv_raft_follower_lag_entries{group="1", member="n2", instance="n1"}', values: "20000x10"}
@@ -166,9 +166,9 @@ tests:
         alertname: ShardkvFollowerFarBehind
         exp_alerts:
           - exp_labels: {severity: warning, group: "1", member: n2}
-            exp_annotations: {summary: "n2 is far behind in group 1"}
+            exp_annotations: {summary: "n2 lags far behind the leader of group 1"}
 
-  - name: shards that do not arrive, by what the leader says; parked ones count, too
+  - name: stuck shards, including parked ones, are counted on the leader only
     interval: 1m
     input_series:
       - {series: 'shardkv_raft_leads{group="1", instance="n1"}', values: "1x20"}
@@ -182,9 +182,9 @@ tests:
         alertname: ShardkvShardStuck
         exp_alerts:
           - exp_labels: {severity: warning, group: "1", phase: arriving}
-            exp_annotations: {summary: "shards of group 1 have been arriving for 10 minutes"}
+            exp_annotations: {summary: "shards of group 1 have been stuck in phase arriving for 10 minutes"}
 
-  - name: a slow disk is one whose slowest hundredth is slow
+  - name: a slow disk is detected by its p99 fsync latency
     interval: 1m
     input_series:
       - {series: 'shardkv_fsync_seconds_bucket{database="log", le="0.1", instance="n1"}', values: "0+90x15"}
@@ -198,9 +198,9 @@ tests:
         alertname: ShardkvSlowDisk
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
-            exp_annotations: {summary: "one sync in a hundred takes more than 250 ms on n1"}
+            exp_annotations: {summary: "p99 fsync latency on n1 exceeds 250 ms"}
 
-  - name: a disk that fills
+  - name: a disk is nearly full
     interval: 1m
     input_series:
       - {series: 'shardkv_disk_free_bytes{instance="n1"}', values: "1e9x10"}
@@ -212,9 +212,9 @@ tests:
         alertname: ShardkvDiskNearlyFull
         exp_alerts:
           - exp_labels: {severity: critical, instance: n1}
-            exp_annotations: {summary: "less than 10 % of the disk of n1 is free"}
+            exp_annotations: {summary: "the disk of n1 has less than 10% free space"}
 
-  - name: replicas that differ, and one that was made anew soon
+  - name: diverged replicas fire an alert unless they are replaced promptly
     interval: 1m
     input_series:
       - {series: 'shardkv_shards_differing{instance="n1"}', values: "2x20"}
@@ -224,9 +224,9 @@ tests:
         alertname: ShardkvReplicasDiffer
         exp_alerts:
           - exp_labels: {severity: critical, instance: n1}
-            exp_annotations: {summary: "replicas of groups that n1 leads hold different data"}
+            exp_annotations: {summary: "replicas of groups that n1 leads have diverged"}
 
-  - name: a disk below the watermark, and one that was for a moment
+  - name: a disk below the watermark fires an alert, but a brief dip does not
     interval: 1m
     input_series:
       - {series: 'shardkv_disk_full{instance="n1"}', values: "1x10"}
@@ -236,9 +236,9 @@ tests:
         alertname: ShardkvDiskFull
         exp_alerts:
           - exp_labels: {severity: critical, instance: n1}
-            exp_annotations: {summary: "n1 takes no clients' writes: its disk is below free_percent_min"}
+            exp_annotations: {summary: "n1 is rejecting client writes because its free disk space is below free_percent_min"}
 
-  - name: a node that is cut off, one that is not, and one of a cluster without users
+  - name: stale permissions fire an alert only if the cluster has users
     interval: 1m
     input_series:
       - {series: 'shardkv_access_age_seconds{instance="n1"}', values: "1+60x5"}
@@ -252,9 +252,9 @@ tests:
         alertname: ShardkvRightsOld
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
-            exp_annotations: {summary: "n1 does not hear the controller, and may let in who was removed"}
+            exp_annotations: {summary: "n1 cannot refresh permissions from the controller and may accept removed users"}
 
-  - name: refusals for long, and a few mistyped passwords
+  - name: sustained access denials fire an alert, but a few mistyped passwords do not
     interval: 1m
     input_series:
       - {series: 'shardkv_access_refusals_total{door="http", instance="n1"}', values: "0+300x15"}
@@ -264,9 +264,9 @@ tests:
         alertname: ShardkvManyRefusals
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
-            exp_annotations: {summary: "n1 refuses logins or calls; its audit.log says whose"}
+            exp_annotations: {summary: "n1 is denying many logins or requests; see its audit.log for the callers"}
 
-  - name: lines of the audit that were lost just now, and long ago
+  - name: only recently dropped audit log lines fire an alert
     interval: 1m
     input_series:
       - {series: 'shardkv_audit_lost_total{instance="n1"}', values: "0x12 4x3"}
@@ -276,9 +276,9 @@ tests:
         alertname: ShardkvAuditLost
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
-            exp_annotations: {summary: "lines are missing in the audit.log of n1"}
+            exp_annotations: {summary: "lines were dropped from the audit.log of n1"}
 
-  - name: operations turned away for long
+  - name: sustained rejection of operations fires an alert
     interval: 1m
     input_series:
       - {series: 'shardkv_operations_rejected_total{why="node_full", instance="n1"}', values: "0+300x15"}
@@ -288,9 +288,9 @@ tests:
         alertname: ShardkvTurnsAway
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
-            exp_annotations: {summary: "n1 turns operations away"}
+            exp_annotations: {summary: "n1 is rejecting operations"}
 
-  - name: failed requests are told by their share; a refusal of the client's own is none
+  - name: the HTTP error ratio counts server errors but not client errors
     interval: 1m
     input_series:
       - {series: 'shardkv_http_requests_total{kind="get", status="200", instance="n1"}', values: "0+90x15"}
@@ -303,4 +303,4 @@ tests:
         alertname: ShardkvHttpErrors
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
-            exp_annotations: {summary: "more than 5 % of the HTTP requests to n1 fail"}
+            exp_annotations: {summary: "more than 5% of HTTP requests to n1 are failing"}

@@ -3,7 +3,8 @@ global: {scrape_interval: 5s, evaluation_interval: 5s}
 rule_files: [alerts.yaml]
 scrape_configs:
   - job_name: shardkv
-    # Where there are users: `shardkv user add prometheus --token prometheus.token`, which sees no key, and
+    # If the cluster requires authentication, create a user without access to any key by running
+    # `shardkv user add prometheus --token prometheus.token`, and uncomment the next line.
     # authorization: {credentials_file: prometheus.token}
     static_configs:
       - targets: ["127.0.0.1:7402", "127.0.0.1:7412", "127.0.0.1:7422"]

@@ -1,4 +1,4 @@
-"""The part of lupa that the project uses; the package ships no types."""
+"""Type stubs for the subset of lupa that shardkv uses. The package has no type hints."""
 
 from collections.abc import Callable
 from typing import Any

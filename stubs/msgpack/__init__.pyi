@@ -1,4 +1,4 @@
-"""The part of msgpack that the project uses; the package ships no types."""
+"""Type stubs for the subset of msgpack that shardkv uses. The package has no type hints."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,6 +1,6 @@
-"""The part of plyvel that the project uses; the package ships no types.
+"""Type stubs for the subset of plyvel that shardkv uses. The package has no type hints.
 
-Only `DB` and the errors are names of the module at run time; quote the others in annotations.
+Only `DB` and the exception classes exist at run time. Quote the other names in annotations.
 """
 
 from collections.abc import Iterator as _Iterator

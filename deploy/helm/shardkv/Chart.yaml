@@ -1,6 +1,6 @@
 apiVersion: v2
 name: shardkv
-description: A sharded, replicated key/value store; each node is a pod with a volume of its own.
+description: A sharded, replicated key/value store. Each node runs in a pod with its own persistent volume.
 type: application
 version: 0.4.0
 appVersion: "0.4.0"

@@ -1,50 +1,56 @@
-# Everything that may be chosen. `helm install kv deploy/helm/shardkv --set image.repository=...`
+# Default values for the shardkv chart. To install it, run:
+#
+#     helm install kv deploy/helm/shardkv --set image.repository=...
 
 image:
-  # Built by `docker build --file deploy/Dockerfile .`
+  # Build the image with `docker build --file deploy/Dockerfile .`
   repository: shardkv
-  # The chart's appVersion if empty.
+  # Defaults to the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Nodes, one a pod. More than `foundingNodes` are spares that healing and `shardkv ctl` make use of.
-# Before you lower this, drain the pods that will be removed: `shardkv ctl drain POD...`.
+# Number of nodes, one per pod. Nodes beyond `foundingNodes` are spares that self-healing and
+# `shardkv ctl` can use. Before you lower this value, drain the pods that will be removed with
+# `shardkv ctl drain POD...`.
 replicaCount: 3
 
-# The cluster is founded with so many, once; later changes of it change nothing.
+# Number of nodes that bootstrap the cluster. Changing it after bootstrap has no effect.
 foundingNodes: 3
 
-# Groups that the cluster is founded with, voters of each, and shards for ever.
+# Initial number of Raft groups, replication factor (voters per group), and number of shards. The
+# number of shards cannot be changed after bootstrap.
 groups: 1
 replicas: 3
 shards: 64
 
-# Other settings of a node by their names in config.example.yaml, such as `heal_grace_seconds: "300"`.
+# Additional node settings, named as in config.example.yaml. Example: `heal_grace_seconds: "300"`.
 settings: {}
 
-# Where the ports are opened; "::" on clusters without IPv4.
+# Address to listen on. Use "::" on IPv6-only clusters.
 listenHost: "0.0.0.0"
 
 tls:
-  # All ports speak TLS; clients show a certificate, too, unless `clientAuth` is false.
+  # Enable TLS on all ports. Clients must also present a certificate unless `clientAuth` is false.
   enabled: true
-  # A secret with tls.crt, tls.key and ca.crt (as cert-manager makes it). The certificate names
-  # *.RELEASE-shardkv-nodes.NAMESPACE.svc, RELEASE-shardkv.NAMESPACE.svc and localhost.
+  # Name of a Secret with tls.crt, tls.key and ca.crt, as created by cert-manager. The certificate
+  # must be valid for *.RELEASE-shardkv-nodes.NAMESPACE.svc, RELEASE-shardkv.NAMESPACE.svc and
+  # localhost.
   secretName: shardkv-tls
   clientAuth: true
 
 auth:
-  # A secret with admin-password (12 characters or more) and node-secret (`openssl rand -hex 32`). A
-  # cluster that is founded with it asks everybody who they are. Empty: whoever connects may do everything.
+  # Name of a Secret with admin-password (at least 12 characters) and node-secret
+  # (`openssl rand -hex 32`). A cluster that is bootstrapped with this Secret requires
+  # authentication. If empty, every client has full access.
   secretName: ""
 
-# Without TLS: say that everybody who reaches the pods may read and write.
+# Required if TLS is disabled. Confirms that anyone who can reach the pods can read and write.
 insecureListen: false
 
 storage:
   size: 10Gi
-  # The cluster's default class if empty.
+  # Defaults to the cluster's default StorageClass.
   className: ""
   accessModes: [ReadWriteOnce]
 
@@ -57,8 +63,8 @@ resources:
 
 service:
   type: ClusterIP
-  # ClientIP or None. A web UI login is valid at one pod only, so the UI needs ClientIP. If empty:
-  # ClientIP, but None for a LoadBalancer, because some cloud load balancers reject ClientIP.
+  # ClientIP or None. The web UI needs ClientIP, because a login is valid at only one pod. Defaults
+  # to ClientIP, or to None for a LoadBalancer, because some cloud load balancers reject ClientIP.
   sessionAffinity: ""
   annotations: {}
 
@@ -67,40 +73,42 @@ ports:
   peer: 7401
   http: 7402
 
-# One pod at a time may be taken away on purpose.
+# Limit voluntary disruptions to one pod at a time.
 podDisruptionBudget:
   enabled: true
   maxUnavailable: 1
 
-# hard: no two pods on one machine; soft: rather not; none.
+# `hard` requires the pods to run on different machines, `soft` prefers it, and `none` disables
+# anti-affinity.
 podAntiAffinity: hard
 topologyKey: kubernetes.io/hostname
 
-# The copies of a group are kept in different zones: a pod's zone is this label of the pod. Kubernetes
-# 1.35 and later copy it from the machine by themselves; in earlier ones a policy of yours must, when the
-# pod is bound, or nobody knows the zones. Machines are told apart without it.
+# Pod label that holds the pod's zone. The replicas of a group are spread across zones (failure
+# domains). Kubernetes 1.35 and later copy this label from the machine automatically. On earlier
+# versions, your own admission policy must copy it when the pod is bound; otherwise the zones are
+# unknown. Machines are distinguished even without the label.
 zoneLabel: topology.kubernetes.io/zone
-# Where all pods of this release are, if you know it better, such as `eu/zone-a`. Then no label is read.
+# Fixed location of all pods of this release, such as `eu/zone-a`. Overrides `zoneLabel`.
 location: ""
 
-# Time for leaderships to be handed on and connections to end, after `preStopSeconds` in which the
-# pod is out of the Service and still answers.
+# On shutdown, a pod is removed from the Service and keeps serving for `preStopSeconds`. It then has
+# `terminationGracePeriodSeconds` to transfer its leaderships and close its connections.
 terminationGracePeriodSeconds: 30
 preStopSeconds: 5
 
-# Before an upgrade or a rollback, wait until every group is healthy: Kubernetes stops the highest pod
-# even if a lower one is down. Turn this off for an upgrade that repairs the cluster. Removing a pod
-# that holds a replica is refused either way.
+# Wait until every group is healthy before an upgrade or a rollback, because Kubernetes stops the
+# pod with the highest ordinal even if another pod is down. Disable this for an upgrade that repairs
+# the cluster. The hook always rejects the removal of a pod that holds a replica.
 waitBeforeUpgrade: true
-# How long the hook waits. Keep this a minute below Helm's --timeout, which defaults to 5m.
+# Timeout of the hook. Keep it one minute below Helm's --timeout, which defaults to 5m.
 hookTimeoutSeconds: 240
 
 # Keep each pod from starting its node until a restored directory has been copied to its volume.
 # See "Restore into Kubernetes" in docs/disaster.md.
 awaitRestore: false
 
-# Let only pods with these labels, besides the nodes themselves, reach the clients' ports; and peers
-# of other kinds, such as the namespace that Prometheus is in: `- namespaceSelector: ...`.
+# Restrict the client and HTTP ports to the nodes and to pods that match `clientLabels`. Use `from`
+# to allow other sources, such as the Prometheus namespace: `- namespaceSelector: ...`.
 networkPolicy:
   enabled: false
   clientLabels: {}

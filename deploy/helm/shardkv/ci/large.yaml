@@ -1,4 +1,4 @@
-# Six nodes, of which five found four groups; everything that may be added is.
+# Six nodes, five of which bootstrap four groups, with all optional features enabled.
 replicaCount: 6
 foundingNodes: 5
 groups: 4

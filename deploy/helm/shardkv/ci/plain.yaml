@@ -1,4 +1,4 @@
-# Without TLS, and every optional part switched the other way.
+# TLS is disabled, and the optional features are set to the opposite of their defaults.
 insecureListen: true
 tls: {enabled: false}
 podAntiAffinity: soft

@@ -1,4 +1,4 @@
-# Users without TLS: the only volume of secrets is theirs.
+# Authentication without TLS, so that the auth Secret is the only Secret volume.
 insecureListen: true
 tls: {enabled: false}
 auth: {secretName: shardkv-auth}

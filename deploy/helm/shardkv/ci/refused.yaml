@@ -1,4 +1,4 @@
-# Each document must be refused, by the template or by the values' schema; `says` is in the reason.
+# A template or the values schema must reject each case with an error that contains `says`.
 - says: insecureListen
   values: {tls: {enabled: false}}
 - says: secretName
@@ -12,10 +12,10 @@
 # YAML reads `off` as a boolean, and the node would not start with "false".
 - says: http_actions
   values: {settings: {http_actions: false}}
-# The chart sets it itself: twice in one list Helm refuses it.
+# The chart already sets this variable, and Helm rejects a duplicate entry in the env list.
 - says: log_to
   values: {settings: {log_to: file}}
-# A password does not belong into values, which Helm keeps and shows.
+# Passwords must not be passed as values, because Helm stores and displays them.
 - says: additional properties
   values: {auth: {password: in the clear}}
 - says: location

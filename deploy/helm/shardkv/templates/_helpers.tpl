@@ -21,10 +21,10 @@ app.kubernetes.io/component: node
 {{- else }}{{ default "default" .Values.serviceAccount.name }}{{ end }}
 {{- end }}
 
-{{- /* The name of the secret, or nothing. `--reuse-values` of an older chart has no `auth` at all. */}}
+{{- /* The name of the auth Secret, or "". With `--reuse-values` from an older chart, `auth` is undefined. */}}
 {{- define "shardkv.auth" -}}{{ (default dict .Values.auth).secretName | default "" }}{{- end }}
 
-{{- /* The nodes that the cluster is founded with, the first one first: the same for every pod. */}}
+{{- /* The addresses of the bootstrap nodes in ordinal order. Every pod gets the same list. */}}
 {{- define "shardkv.seeds" -}}
 {{- $seeds := list }}
 {{- range $ordinal := until (int .Values.foundingNodes) }}
@@ -35,10 +35,10 @@ app.kubernetes.io/component: node
 
 {{- define "shardkv.check" -}}
 {{- if and (not .Values.tls.enabled) (not .Values.insecureListen) }}
-{{- fail "without tls.enabled everybody who reaches the pods may read and write: set insecureListen=true to say that this is meant" }}
+{{- fail "tls.enabled is false, so anyone who can reach the pods can read and write; enable TLS or set insecureListen=true to confirm" }}
 {{- end }}
 {{- if and .Values.tls.enabled (not .Values.tls.secretName) }}
-{{- fail "tls.secretName must name a secret with tls.crt, tls.key and ca.crt" }}
+{{- fail "tls.secretName must name a Secret that contains tls.crt, tls.key and ca.crt" }}
 {{- end }}
 {{- with .Values.settings }}
 {{- if and (hasKey . "hinted_handoff_prefixes") (hasKey . "keep_writes") }}
@@ -50,6 +50,6 @@ app.kubernetes.io/component: node
 {{- end }}
 {{- end }}
 {{- if gt (int .Values.foundingNodes) (int .Values.replicaCount) }}
-{{- fail (printf "foundingNodes (%d) must not be above replicaCount (%d): the cluster waits for all of them" (int .Values.foundingNodes) (int .Values.replicaCount)) }}
+{{- fail (printf "foundingNodes (%d) must not exceed replicaCount (%d), because the cluster waits for all bootstrap nodes to start" (int .Values.foundingNodes) (int .Values.replicaCount)) }}
 {{- end }}
 {{- end }}

@@ -81,7 +81,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-          # A namespace with a quota refuses pods that name none.
+          # A namespace with a resource quota rejects pods that do not specify resources.
           resources:
             requests:
               cpu: 50m
@@ -122,7 +122,7 @@ spec:
 {{- end }}
 {{- end }}
 
-{{- /* The script of the first hook. An image older than 0.4.0 has no `ctl pre-rollout`. */}}
+{{- /* The script of the pre-upgrade and pre-rollback hook. An image older than 0.4.0 has no `ctl pre-rollout`. */}}
 {{- define "shardkv.preRollout" -}}
 if shardkv ctl pre-rollout --help > /dev/null 2>&1; then exec shardkv "$@"; fi
 ordinal={{ .Values.replicaCount }}
@@ -138,7 +138,7 @@ exec shardkv ctl wait --timeout {{ include "shardkv.hookSeconds" . }}
 {{- end }}
 {{- end }}
 
-{{- /* The script of the last hook. The release is already deployed, so a failure is only reported. */}}
+{{- /* The script of the post-upgrade and post-rollback hook. The release is already deployed, so a failure is only reported. */}}
 {{- define "shardkv.postRollout" -}}
 shardkv "$@" || echo "if pods were removed, run shardkv ctl forget for each of them" >&2
 {{- end }}

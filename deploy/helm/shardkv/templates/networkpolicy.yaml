@@ -16,7 +16,7 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "shardkv.selector" . | nindent 14 }}
-    # The hooks of any revision, whatever its clientLabels are.
+    # Allow the hook pods of every revision, regardless of that revision's clientLabels.
     - from:
         - podSelector:
             matchLabels:

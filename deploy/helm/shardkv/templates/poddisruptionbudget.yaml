@@ -8,7 +8,7 @@ metadata:
     {{- include "shardkv.labels" . | nindent 4 }}
 spec:
   maxUnavailable: {{ .Values.podDisruptionBudget.maxUnavailable }}
-  # A pod that is not ready may be moved only while the others are.
+  # A pod that is not ready can be evicted only while the disruption budget is met.
   unhealthyPodEvictionPolicy: IfHealthyBudget
   selector:
     matchLabels:

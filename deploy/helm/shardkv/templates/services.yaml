@@ -1,4 +1,4 @@
-# Each node under a name of its own, also before it is ready: nodes find each other by it.
+# The headless Service gives each pod a DNS name, even before it is ready, for peer discovery.
 apiVersion: v1
 kind: Service
 metadata:
@@ -22,7 +22,8 @@ spec:
       port: {{ .Values.ports.http }}
       targetPort: http
 ---
-# Any ready node: each one serves every key over HTTP, and tells clients where the others are.
+# The client Service routes to any ready node. Every node serves all keys over HTTP and gives
+# clients the addresses of the other nodes.
 apiVersion: v1
 kind: Service
 metadata:

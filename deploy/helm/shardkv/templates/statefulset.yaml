@@ -9,9 +9,9 @@ metadata:
 spec:
   serviceName: {{ include "shardkv.nodes" . }}
   replicas: {{ .Values.replicaCount }}
-  # All at once: a cluster is founded when all founding nodes have come up. Updates go one by one, each
-  # after the one before it is ready: its replicas have a leader and have caught up. That all others are
-  # up when an update begins is seen to by waitBeforeUpgrade.
+  # Start the pods in parallel, because bootstrap requires all bootstrap nodes. Rolling updates
+  # still replace one pod at a time, and wait until its replicas have a leader and have caught up.
+  # The waitBeforeUpgrade hook ensures that the other pods are up when an update starts.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -81,8 +81,8 @@ spec:
       {{- end }}
       {{- if .Values.awaitRestore }}
       initContainers:
-        # Holds the node back until its restored directory is on the volume; see docs/disaster.md.
-        # The last pause lets the `kubectl exec` that copied the directory finish.
+        # Delays the node until its restored directory is on the volume; see docs/disaster.md. The
+        # final sleep lets the `kubectl exec` that copied the directory finish.
         - name: restore
           image: "{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}"
           imagePullPolicy: {{ .Values.image.pullPolicy }}
@@ -160,14 +160,14 @@ spec:
             - name: SHARDKV_NODE_SECRET_FILE
               value: /etc/shardkv/auth/node-secret
             {{- end }}
-            {{- /* Every image reads the older name, so the pods get that one for either value. */}}
+            {{- /* Pass hinted_handoff_prefixes under its older name, keep_writes, which every image version accepts. */}}
             {{- $settings := omit (default dict .Values.settings) "hinted_handoff_prefixes" }}
             {{- if hasKey (default dict .Values.settings) "hinted_handoff_prefixes" }}
             {{- $_ := set $settings "keep_writes" .Values.settings.hinted_handoff_prefixes }}
             {{- end }}
             {{- range $key, $value := $settings }}
             - name: SHARDKV_{{ upper $key }}
-              {{- /* Helm reads numbers as floats, and writes those of seven digits as 1e+06 */}}
+              {{- /* Helm parses numbers as floats and would format 1000000 as 1e+06. */}}
               value: {{ kindIs "float64" $value | ternary (toJson $value) $value | quote }}
             {{- end }}
           ports:
@@ -177,7 +177,7 @@ spec:
               containerPort: {{ .Values.ports.peer }}
             - name: http
               containerPort: {{ .Values.ports.http }}
-          # A node that waits for the others to found the cluster is alive; so is one that replays.
+          # /livez succeeds while the node waits for bootstrap or replays its log.
           startupProbe:
             httpGet:
               path: /livez
@@ -186,7 +186,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 60
-          # Of the process alone: starting a node again because its group has no majority helps nobody.
+          # Check only the process, because restarting a node does not restore its group's quorum.
           livenessProbe:
             httpGet:
               path: /livez
@@ -237,7 +237,7 @@ spec:
         - name: tls
           secret:
             secretName: {{ .Values.tls.secretName }}
-            # 0440: the key is read by the pod's group, and by nobody else.
+            # Mode 0440: only the owner and the pod's group can read the private key.
             defaultMode: 288
         {{- end }}
         {{- with include "shardkv.auth" . }}
