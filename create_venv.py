@@ -215,8 +215,9 @@ def inspect(command: str) -> Python:
 def measure(pythons: "Sequence[Python]") -> "list[list[float]]":
     """Return the CPU time of each interpreter in each round.
 
-    CPU time excludes waiting for a core, but a busy neighbouring core can still double it. The
-    interpreters therefore take short turns on one core, so that a round treats them all alike.
+    CPU time excludes waiting for a core, but a busy neighboring core can still double it. The
+    interpreters therefore alternate in short runs on one core, so that they all see the same
+    conditions within a round.
     """
     with ExitStack() as stack:
         processes = [

@@ -27,7 +27,7 @@ class Row(NamedTuple):
     title: str
     generator: Callable[[Cluster], contextlib.AbstractContextManager[Generator]]
     protects: str | None = None
-    """The row that this one repeats with TLS and a limited user. Both share their rounds."""
+    """The baseline row that this row repeats with TLS and authentication, in the same rounds."""
     warm_up_seconds: int = 1
     """Long enough for every client process to open its session with each of the 64 shards."""
 

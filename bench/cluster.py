@@ -1,6 +1,6 @@
-"""Starts clusters of real processes for the other benches. Measures nothing itself.
+"""Start clusters of real processes for the benchmarks.
 
-python -m bench.cluster        starts one, prints its addresses, stops it
+`python -m bench.cluster` starts a cluster, prints its addresses and stops it.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ from typing import Any, Final
 
 BASE_PORT: Final = int(os.environ.get("BENCH_PORT", "8300"))
 PORTS_A_CLUSTER: Final = 100
-"""How far apart the base ports of clusters are that run at the same time: enough for ten nodes."""
+"""Distance between the base ports of concurrent clusters, which is enough for 10 nodes."""
 PROGRAM: Final = (sys.executable, "-P", "-m", "shardkv")
 STARTED_SECONDS_MAX: Final = 120.0
 
@@ -28,8 +28,7 @@ _places: set[int] = set()
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """A running cluster: its nodes' addresses for clients and process ids, in order, and where
-    their data is."""
+    """A running cluster: its nodes' client addresses and process IDs, and its data directory."""
 
     endpoints: tuple[str, ...]
     pids: tuple[int, ...]
@@ -38,7 +37,7 @@ class Running:
     _restarted: "dict[int, subprocess.Popen[bytes]]" = field(default_factory=dict)
 
     def pid(self, number: int) -> int:
-        """The process id that node `number` (from 0) has now."""
+        """Return the current process ID of a node. Nodes are numbered from 0."""
         again = self._restarted.get(number)
         return self.pids[number] if again is None else again.pid
 
@@ -46,7 +45,7 @@ class Running:
         return self.data / f"n{number + 1}"
 
     def kill(self, number: int, how: signal.Signals = signal.SIGKILL) -> None:
-        """Send a node a signal that ends it, and wait until it has ended."""
+        """Send a terminating signal to a node and wait until it exits."""
         pid, again = self.pid(number), self._restarted.get(number)
         os.kill(pid, how)
         if again is not None:
@@ -55,22 +54,22 @@ class Running:
             time.sleep(0.005)
 
     def start(self, number: int) -> None:
-        """Start a node again, by the command that `shardkv up` prints for that; returns at once."""
+        """Restart a node with the command that `shardkv up` suggests, without waiting for it."""
         self.adopt(number, self.directory(number))
 
     def adopt(self, number: int, directory: Path) -> None:
-        """Run the node whose directory this is. It is stopped with the cluster."""
+        """Start a node from its data directory. The node is stopped with the cluster."""
         command = [*self.program, "node", "--data", str(directory)]
         self._restarted[number] = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL
         )
 
     def state(self, number: int) -> dict[str, Any]:
-        """A node's `/status`; raises `OSError` while it does not answer."""
+        """Return a node's `/status` response. Raises `OSError` if the node is unreachable."""
         return _document(self._http(number) + "/status")
 
     def metric(self, number: int, name: str) -> float:
-        """A figure of a node's `/metrics`, summed over its labels."""
+        """Return the value of a metric from a node's `/metrics`, summed over all labels."""
         with urllib.request.urlopen(self._http(number) + "/metrics", timeout=10) as answer:
             lines = answer.read().decode().splitlines()
         fitting = (line for line in lines if line.startswith((name + " ", name + "{")))
@@ -81,7 +80,7 @@ class Running:
         return f"http://{host}:{int(port) + 2}"
 
     def leader(self, gid: int = 1) -> int:
-        """Which node leads a group, from 0; waits until one does."""
+        """Wait until a group has a leader, and return the leader's node number."""
         until = time.monotonic() + STARTED_SECONDS_MAX
         while time.monotonic() < until:
             for number in range(len(self.endpoints)):

@@ -1,15 +1,19 @@
 """Measure restarts, the addition of a replica, and latency during compaction.
 
-The cluster has three nodes and one group, with fsync on.
+The cluster has three nodes and one group, with fsync enabled.
 
-- `restart`: a node that holds many keys is killed (-9), or stopped (SIGTERM), and started again:
-  from the start of its process to its `/readyz`, and until it has applied all that was committed.
-- `newcomer`: a fresh node takes a replica of the group: from `ctl add-replica` to its vote.
-- `compaction`: puts at a steady rate, while logs are cut and LevelDB writes and merges tables. Its
-  own log files say when it did so, on any of the nodes; puts that overlap such a time are compared
-  with all others of the same run.
+- `restart` stops a node that holds many keys, with SIGKILL or SIGTERM, and restarts it. It measures
+  the time from process start until the node is ready, and until it has applied all committed
+  entries.
+- `newcomer` adds a replica on a new node. It measures the time from `ctl add-replica` until the
+  replica is a voter.
+- `compaction` sends puts at a fixed rate while the Raft logs are truncated and LevelDB flushes and
+  compacts tables. Puts that overlap a flush or compaction on any node, according to LevelDB's info
+  logs, are compared with the other puts of the same run.
 
-    python -m bench.events                           all of it on 200,000 keys: three minutes
+Examples:
+
+    python -m bench.events                           # everything, with 200,000 keys: 3 minutes
     python -m bench.events --keys 1000000 --seconds 60
     python -m bench.events --only restart
 """
@@ -46,7 +50,7 @@ WARM_SECONDS: Final = 2.0
 
 @dataclass
 class Spans:
-    """When each put began and was answered (`time.time()`)."""
+    """A load generator that records the start and end of each put, as `time.time()` values."""
 
     done: list[tuple[float, float]] = field(default_factory=list)
     errors: int = 0
@@ -62,7 +66,7 @@ class Spans:
             self.done.append((began, time.time()))
 
     async def closed_loops(self, kv: Clerk, load: Workload, rng: Random) -> None:
-        """Run `load.clients` clients until `stopped`. Each puts again as soon as it is answered."""
+        """Run `load.clients` closed-loop clients until `stopped` is set."""
         values = ValueGenerator(rng, load.value_bytes)
 
         async def client() -> None:
@@ -72,8 +76,7 @@ class Spans:
         await asyncio.gather(*(client() for _ in range(load.clients)))
 
     async def at_a_rate(self, kv: Clerk, load: Workload, rate: float, rng: Random) -> None:
-        """Put `rate` times a second for `load.seconds`, however fast the puts are answered (an open
-        loop)."""
+        """Send `rate` puts per second for `load.seconds`, regardless of latency (open loop)."""
         values, tasks = ValueGenerator(rng, load.value_bytes), set[asyncio.Task[None]]()
         begun, sent = time.perf_counter(), 0
         while (passed := time.perf_counter() - begun) < load.seconds:
@@ -94,7 +97,7 @@ async def _until(condition: Callable[[], object]) -> None:
             if condition():
                 return
         if time.monotonic() > deadline:
-            raise RuntimeError(f"not within {READY_SECONDS_MAX:g} s")
+            raise RuntimeError(f"timed out after {READY_SECONDS_MAX:g} s waiting for a node")
         await asyncio.sleep(LOOK_SECONDS)
 
 
@@ -106,7 +109,7 @@ def _applied(running: Running, number: int) -> int:
 
 
 async def restarts(running: Running, options: argparse.Namespace) -> dict[str, Any]:
-    """Kill or stop one node after the other, and start it again."""
+    """Restart the nodes one at a time, with SIGKILL and with SIGTERM."""
     found: dict[str, list[dict[str, float]]] = {"SIGKILL": [], "SIGTERM": []}
     for turn in range(options.restarts):
         for how, rows in found.items():
@@ -116,7 +119,7 @@ async def restarts(running: Running, options: argparse.Namespace) -> dict[str, A
         ready = [row["ready"] for row in rows]
         print(
             f"  ready after {how} with {options.keys:,} keys: median {median(ready):.2f} s, "
-            f"{min(ready):.2f} to {max(ready):.2f}; has all that was committed after "
+            f"{min(ready):.2f} to {max(ready):.2f}; caught up after "
             f"{median(row['caught_up'] for row in rows):.2f} s",
             flush=True,
         )
@@ -135,11 +138,11 @@ async def _restarted(running: Running, number: int, how: signal.Signals) -> dict
     return {"ready": ready, "caught_up": time.monotonic() - begun}
 
 
-# A newcomer
+# Adding a replica
 
 
 async def newcomer(running: Running, options: argparse.Namespace) -> dict[str, Any]:
-    """Give a new node, n4, a replica of group 1; afterwards remove it again."""
+    """Add a replica of group 1 on a new node, n4, and then remove it."""
     directory = running.data / "n4"
     join = ",".join(running.endpoints)
     words = ("init", "--data", str(directory), "--node", "n4", "--join", join)
@@ -148,15 +151,15 @@ async def newcomer(running: Running, options: argparse.Namespace) -> dict[str, A
     host, _, port = running.endpoints[0].rpartition(":")
     address = f"{host}:{int(port) + 30}"
     fourth = Running((*running.endpoints, address), running.pids, running.data)
-    # A node that holds nothing knows no configuration and is not ready: it is enough that it runs.
+    # A node without replicas has no configuration and is not ready, so wait only until it runs.
     await _until(lambda: fourth.state(3)["state"] == "running")
     begun = time.monotonic()
     await asyncio.to_thread(_shardkv, "ctl", "add-replica", "1", "n4", "--endpoints", join)
     seconds = time.monotonic() - begun
     megabytes = options.keys * options.size / 1e6
     print(
-        f"  a fresh replica has {options.keys:,} keys and votes after {seconds:.1f} s "
-        f"({megabytes / seconds:.0f} MB of values a second)",
+        f"  a new replica received {options.keys:,} keys and became a voter in {seconds:.1f} s "
+        f"({megabytes / seconds:.0f} MB/s of values)",
         flush=True,
     )
     await asyncio.to_thread(_shardkv, "ctl", "remove-replica", "1", "n4", "--endpoints", join)
@@ -178,7 +181,7 @@ _ENDS: Final = {"flush": re.compile(r"Level-0 table #\d+: \d+ bytes"),
 
 
 def busy_times(log: Path) -> Iterator[tuple[str, float, float]]:
-    """When LevelDB wrote a table ("flush") or merged some ("merge"), by LevelDB's own log."""
+    """Yield the intervals of flushes ("flush") and compactions ("merge") in a LevelDB info log."""
     begun: dict[str, float] = {}
     for line in log.read_text(errors="replace").splitlines():
         parts = _LINE.match(line)
@@ -193,7 +196,7 @@ def busy_times(log: Path) -> Iterator[tuple[str, float, float]]:
 
 
 async def compaction(running: Running, options: argparse.Namespace) -> dict[str, Any]:
-    """Put at half of the rate that the store can do, long enough that tables are merged."""
+    """Send puts at half the maximum throughput, for long enough to trigger compactions."""
     rng = Random(3)
     async with aio.connect(running.endpoints, timeout=60) as kv:
         capacity = Spans()
@@ -233,8 +236,8 @@ async def compaction(running: Running, options: argparse.Namespace) -> dict[str,
     for kind, row in rows.items():
         print(
             f"  {kind:5}: {row['puts']:7,} puts, p50 {row['p50_ms']:.2f} ms, p99 "
-            f"{row['p99_ms']:.2f} ms, worst {row['max_ms']:.1f} ms; {row['times']} times, "
-            f"{row['seconds']:.1f} s in all",
+            f"{row['p99_ms']:.2f} ms, max {row['max_ms']:.1f} ms; {row['times']} intervals, "
+            f"{row['seconds']:.1f} s in total",
             flush=True,
         )
     ratio = {
@@ -243,12 +246,12 @@ async def compaction(running: Running, options: argparse.Namespace) -> dict[str,
         if rows[kind]["puts"] and rows["quiet"]["puts"]
     }
     words = ", ".join(f"{kind} {one:.2f} x" for kind, one in ratio.items())
-    print(f"  p99 against quiet times, at {rate:,.0f} puts/s: {words}", flush=True)
+    print(f"  p99 relative to quiet periods, at {rate:,.0f} puts/s: {words}", flush=True)
     return {"rate": rate, "value_bytes": options.big, "rows": rows, "p99_ratio": ratio}
 
 
 def _joined(spells: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
-    """Join spells of time that overlap."""
+    """Merge overlapping time intervals."""
     joined: list[tuple[float, float]] = []
     for begin, end in sorted(spells):
         if joined and begin <= joined[-1][1]:
@@ -259,7 +262,7 @@ def _joined(spells: Sequence[tuple[float, float]]) -> list[tuple[float, float]]:
 
 
 def _overlaps(spells: Sequence[tuple[float, float]], begin: float, end: float) -> bool:
-    """Whether a stretch of time touches one of the spells, which are in order and apart."""
+    """Return whether an interval overlaps any of `spells`, which must be sorted and disjoint."""
     place = bisect_left(spells, (end, 0.0))
     return place > 0 and spells[place - 1][1] >= begin
 
@@ -268,11 +271,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--only", nargs="+", choices=EVENTS, default=list(EVENTS))
     parser.add_argument("--keys", type=int, default=200_000)
-    parser.add_argument("--size", type=int, default=256, help="bytes of a value")
-    parser.add_argument("--restarts", type=int, default=3, help="of each kind")
-    parser.add_argument("--seconds", type=float, default=30.0, help="of puts with compaction")
-    parser.add_argument("--big", type=int, default=1000, help="bytes of a value while compacting")
-    parser.add_argument("--rate", type=float, help="puts a second then; default: half of the most")
+    parser.add_argument("--size", type=int, default=256, help="value size in bytes")
+    parser.add_argument("--restarts", type=int, default=3, help="restarts per signal")
+    parser.add_argument("--seconds", type=float, default=30.0, help="length of the compaction run")
+    parser.add_argument("--big", type=int, default=1000, help="value bytes in the compaction run")
+    parser.add_argument("--rate", type=float, help="puts/s in that run (default: half the maximum)")
     parser.add_argument("--out", default="events", help="name of the result file")
     options = parser.parse_args(arguments)
     measures = {"restart": restarts, "newcomer": newcomer, "compaction": compaction}

@@ -1,11 +1,11 @@
-"""How fast is one large file written and read, and what do others notice of it?
+"""Measure the throughput of a large file transfer and its effect on other clients.
 
     python -m bench.files [--mib 1024]
 
-Three nodes, two groups, every write synced. One client puts small values all the time, first alone,
-then beside the file. Beside the rates stands that of the disk, written by one process that syncs it
-at the end: the nodes write each byte of the file at least six times, to three logs and three
-databases.
+The cluster has three nodes and two groups, with fsync enabled. One client continuously puts small
+values, first alone and then during the transfers. As a baseline, the benchmark measures the disk's
+throughput for one process with a single fsync at the end. The nodes write each byte of the file at
+least six times: to three Raft logs and three databases.
 """
 
 import argparse
@@ -24,7 +24,7 @@ MIB: Final = 1 << 20
 
 
 def _anonymous(pid: int | str) -> int:
-    """MiB that a process holds, without files that it has mapped."""
+    """Return a process's anonymous resident memory in MiB, which excludes mapped files."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("RssAnon"):
             return int(line.split()[1]) // 1024
@@ -32,7 +32,7 @@ def _anonymous(pid: int | str) -> int:
 
 
 def _beside(kv: shardkv.Store, work: Callable[[], None]) -> tuple[float, list[float]]:
-    """Do it while small values are put; returns how long it took, and how long each put did."""
+    """Run `work` while putting small values. Return its duration and each put's latency."""
     took: list[float] = []
     ended = threading.Event()
 
@@ -55,7 +55,7 @@ def _beside(kv: shardkv.Store, work: Callable[[], None]) -> tuple[float, list[fl
 
 
 def disk(directory: Path, mib: int) -> float:
-    """MiB a second that the disk takes from one process."""
+    """Return the disk's sequential write throughput for one process, in MiB/s."""
     data, path = os.urandom(MIB), directory / "disk"
     begun = time.perf_counter()
     with path.open("wb", buffering=0) as file:
@@ -72,7 +72,7 @@ def _puts(took: list[float]) -> dict[str, float]:
 
 
 def main(running: Running, mib: int) -> dict[str, dict[str, Any]]:
-    """What was measured while nobody used a file, while one was written, and while it was read."""
+    """Return the measurements without a transfer, during a file write, and during a file read."""
     data = os.urandom(MIB)
     pids: list[int | str] = [*running.pids, "self"]
     with shardkv.connect(running.endpoints) as kv, shardkv.connect(running.endpoints) as other:
@@ -100,8 +100,8 @@ def main(running: Running, mib: int) -> dict[str, dict[str, Any]]:
             puts = _puts(took)
             rows[name] = {"mib_per_second": mib / seconds, "grown_mib": grown, **puts}
             print(
-                f"{name}: {mib / seconds:.0f} MiB/s; puts meanwhile: p50 {puts['put_p50_ms']:.0f} "
-                f"ms, p99 {puts['put_p99_ms']:.0f} ms; memory grown by "
+                f"{name}: {mib / seconds:.0f} MiB/s; concurrent puts: p50 "
+                f"{puts['put_p50_ms']:.0f} ms, p99 {puts['put_p99_ms']:.0f} ms; memory growth "
                 f"{', '.join(map(str, grown))} MiB (nodes, client)",
                 flush=True,
             )
@@ -115,6 +115,6 @@ if __name__ == "__main__":
     chosen = parser.parse_args()
     with cluster("--groups", "2") as started:
         alone = disk(started.data, min(chosen.mib, 512))
-        print(f"the disk alone: {alone:.0f} MiB/s")
+        print(f"disk baseline: {alone:.0f} MiB/s")
         found = main(started, chosen.mib)
     save(chosen.out, chosen, disk_mib_per_second=alone, rows=found)

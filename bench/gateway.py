@@ -1,9 +1,10 @@
-"""What do SET and GET cost through `shardkv redis`, beside our own put and get, and redis-server?
+"""Compare the CPU cost of SET and GET on the Redis gateway, the native client and redis-server.
 
     python -m bench.gateway
 
-It counts processor time, which a busy machine changes less than rates. For the gateway that is its
-own and the nodes'; for our client its own and the nodes'. redis-benchmark is not counted.
+The benchmark measures CPU time, which is less sensitive to a busy machine than throughput. The
+figures for the gateway and for the native client both include the nodes. The CPU time of
+redis-benchmark is excluded.
 """
 
 import argparse
@@ -28,9 +29,9 @@ CONNECTIONS: Final = 50
 KEYS: Final = 10_000
 VALUE_BYTES: Final = 256
 DEPTHS: Final = (1, 16)
-"""Commands that a connection sends at once."""
+"""Pipeline depths: the number of commands that a connection sends in one batch."""
 PEER_TIMES: Final = 4
-"""So many times as much is asked of redis-server: processor time is counted in steps of 10 ms."""
+"""Multiplier for the operation count of redis-server, because CPU time has 10 ms resolution."""
 
 
 def by_redis(port: int, kind: str, depth: int, count: int) -> None:
@@ -42,7 +43,7 @@ def by_redis(port: int, kind: str, depth: int, count: int) -> None:
 
 
 def by_client(endpoints: tuple[str, ...], kind: str, depth: int, count: int) -> None:
-    """As many operations in flight, on the same keys."""
+    """Run the load of `by_redis` with the native client, with the same concurrency and keys."""
     value, numbers = bytes(VALUE_BYTES), iter(range(count))
 
     async def ask() -> None:
@@ -60,7 +61,7 @@ def by_client(endpoints: tuple[str, ...], kind: str, depth: int, count: int) -> 
 
 
 def cost(act: Callable[[int], None], count: int, pids: Mapping[str, int]) -> dict[str, float]:
-    """Microseconds of each process for one operation."""
+    """Return each process's CPU time per operation, in microseconds."""
     before = {name: cpu_seconds(pid) for name, pid in pids.items()}
     act(count)
     return {name: (cpu_seconds(pid) - before[name]) * 1e6 / count for name, pid in pids.items()}

@@ -1,9 +1,9 @@
-"""What do many groups cost that have nothing to do? 1, 10 and 100 of them on three nodes.
+"""Measure the overhead of 1, 10 and 100 idle Raft groups on three nodes.
 
-For a while no client asks anything. CPU time and memory are what the kernel says of the nodes; the
-frames and messages that they send are what they count themselves. `BENCH_PORT` moves the ports.
+There is no client load. CPU time and memory come from the kernel, and the frame and message counts
+come from the nodes' metrics. Set `BENCH_PORT` to use other ports.
 
-    python -m bench.groups                       10 seconds each
+    python -m bench.groups                       # 10 seconds per group count
     python -m bench.groups --groups 1 100 --seconds 30
 """
 
@@ -17,7 +17,7 @@ from bench.measuring import cpu_seconds, memory_megabytes, save
 
 SETTLE_SECONDS: Final = 5.0
 SHARDS: Final = 128
-"""Enough that each group has at least one."""
+"""Enough shards for every group to own at least one."""
 FRAMES, MESSAGES = "shardkv_raft_frames_sent_total", "shardkv_raft_messages_sent_total"
 
 
@@ -41,9 +41,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def idle(running: Running, options: argparse.Namespace) -> list[dict[str, float]]:
-    """What each node uses and sends: share of a core, frames and messages a second, memory.
+    """Return each node's CPU usage, frames and messages sent per second, and memory.
 
-    What the nodes compute to watch each other's health counts; what they compute for us does not.
+    The CPU usage includes the nodes' health checks but not this benchmark's metric scrapes.
     """
     nodes = range(len(running.pids))
 
@@ -53,7 +53,7 @@ def idle(running: Running, options: argparse.Namespace) -> list[dict[str, float]
     def spent() -> list[float]:
         return [cpu_seconds(running.pid(n)) for n in nodes]
 
-    # The first scrapes come before the CPU time is read, the last ones after: none of them counts.
+    # Scrape before the first CPU reading and after the last, so that scrapes are not counted.
     sent_before, spent_before = sent(), spent()
     time.sleep(options.seconds)
     spent_after, sent_after = spent(), sent()
@@ -70,11 +70,11 @@ def idle(running: Running, options: argparse.Namespace) -> list[dict[str, float]
 
 def shown(row: dict[str, Any]) -> None:
     nodes = row["nodes"]
-    print(f"{row['groups']} groups, started in {row['started_seconds']:.1f} s; of each node:")
+    print(f"{row['groups']} groups, started in {row['started_seconds']:.1f} s; per node:")
     for title, name, form in (
-        ("CPU, of a core", "cpu_share", "{:.2%}"),
-        ("frames sent, 1/s", "frames_per_second", "{:.0f}"),
-        ("messages sent, 1/s", "messages_per_second", "{:.0f}"),
+        ("CPU, share of a core", "cpu_share", "{:.2%}"),
+        ("frames sent/s", "frames_per_second", "{:.0f}"),
+        ("messages sent/s", "messages_per_second", "{:.0f}"),
         ("anonymous memory, MB", "anonymous_mb", "{:.0f}"),
     ):
         print(f"  {title:22} {', '.join(form.format(node[name]) for node in nodes)}", flush=True)

@@ -1,21 +1,23 @@
-"""Does a store get slower, or take more memory, the more keys it has?
+"""Measure how throughput and memory usage change with the number of keys.
 
-There are two clusters of three nodes, with one group each. One keeps 10,000 keys, and the other one
-grows step by step. At each step both get the same loads in turns, so that good and bad minutes of
-the machine fall on both: what counts is the ratio within a round.
+The benchmark runs two clusters, each with three nodes and one group. One stays at 10,000 keys and
+the other grows in steps. At each step, the same loads alternate between the clusters, so that
+variations in the machine's speed affect both. The result is the ratio within a round.
 
-- A store is filled as a user would do it, by a clerk's puts, many of them in flight. Then LevelDB
-  gets the time to finish the merging that follows.
-- While one cluster is measured, the other is stopped (SIGSTOP). So each has the machine to itself,
-  and the merging that its puts cause falls into its own time.
-- While there are only reads, they make LevelDB merge all its tables once, which takes a minute at
-  five million keys. `--reads-first` is how long they may do that before they are measured.
-- Memory is anonymous memory (`RssAnon`). Mapped tables are told separately, since the kernel takes
-  them back when it needs room.
+- The clusters are filled with ordinary concurrent puts. The benchmark then waits for LevelDB to
+  finish the resulting compactions.
+- While one cluster is measured, the other is paused with SIGSTOP. Each cluster therefore has the
+  whole machine, and its compactions count toward its own time.
+- A read-only load makes LevelDB compact all its tables once, which takes a minute with 5 million
+  keys. `--reads-first` sets the length of a read warm-up for this.
+- Memory means anonymous memory (`RssAnon`). Mapped tables are reported separately, because the
+  kernel can reclaim them.
 
-    python -m bench.growth                         10 k and 200 k keys: two or three minutes
+Examples:
+
+    python -m bench.growth                         # 10,000 and 200,000 keys: 2 to 3 minutes
     python -m bench.growth --keys 1000000
-    python -m bench.growth --keys 1000000 5000000 --seconds 10     half an hour
+    python -m bench.growth --keys 1000000 5000000 --seconds 10     # 30 minutes
 """
 
 import argparse
@@ -37,10 +39,10 @@ from shardkv.process.run import loop_factory
 
 SMALL: Final = 10_000
 IN_FLIGHT: Final = 1_000
-"""How many puts are under way while a store is filled: as many as one frame takes."""
+"""Number of puts in flight while a cluster is filled, which is the capacity of one frame."""
 MEGABYTE: Final = 1e6
 SETTLED_CORES: Final = 0.1
-"""If all nodes together use less than this, in cores, they have finished merging."""
+"""Compaction is considered finished when the nodes' total CPU usage is below this, in cores."""
 LOOK_SECONDS: Final = 2.0
 SETTLE_SECONDS_MAX: Final = 900.0
 
@@ -48,16 +50,16 @@ T = TypeVar("T")
 
 
 def on_the_loop(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on the same kind of loop as nodes do."""
+    """Run a coroutine on the event loop implementation that the nodes use."""
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(work)
 
 
 async def fill(kv: Clerk, first: int, end: int, value_bytes: int, prefix: bytes) -> float:
-    """Put the keys of numbers `[first, end)`, as `shardkv.cli.bench` names them.
+    """Write the keys numbered `[first, end)`, named as in `shardkv.cli.bench`.
 
     Returns:
-        How many seconds that took.
+        The elapsed time in seconds.
     """
     begun = time.monotonic()
     values = ValueGenerator(Random(end), value_bytes)
@@ -74,7 +76,7 @@ async def fill(kv: Clerk, first: int, end: int, value_bytes: int, prefix: bytes)
 async def loaded(running: Running, load: Workload, rng: Random) -> Measurements:
     async with aio.connect(running.endpoints, timeout=60) as kv:
         warm = [kv.put(load.prefix + b"warm/%d" % n, b"") for n in range(load.clients)]
-        await asyncio.gather(*warm)  # open sessions and connections first: they are not measured
+        await asyncio.gather(*warm)  # Open sessions and connections before measuring.
         return await measure(kv, load, rng)
 
 
@@ -84,7 +86,7 @@ async def filled(running: Running, first: int, end: int, load: Workload) -> floa
 
 
 def settle(running: Running) -> float:
-    """Wait until the nodes have nothing left to do; returns how long that took."""
+    """Wait until the nodes are idle, and return the elapsed time in seconds."""
     begun = time.monotonic()
     while time.monotonic() < begun + SETTLE_SECONDS_MAX:
         before = _computed(running)
@@ -104,7 +106,7 @@ def _pids(running: Running) -> list[int]:
 
 @contextmanager
 def standing_still(running: Running) -> Iterator[None]:
-    """Stop all nodes for the time of the block, so that they do no background work either."""
+    """Pause all nodes, including their background work, for the duration of the block."""
     for pid in _pids(running):
         os.kill(pid, signal.SIGSTOP)
     try:
@@ -115,7 +117,7 @@ def standing_still(running: Running) -> Iterator[None]:
 
 
 def memory(running: Running) -> dict[str, list[float]]:
-    """The memory of each node, by kind, in MB."""
+    """Return each node's anonymous, mapped and peak memory, in MB."""
     pids = _pids(running)
     return {
         "anonymous": [memory_megabytes(pid) for pid in pids],
@@ -125,7 +127,7 @@ def memory(running: Running) -> dict[str, list[float]]:
 
 
 def disk_megabytes(running: Running) -> dict[str, float]:
-    """The size of the first node's two databases, in MB."""
+    """Return the sizes of the first node's two databases, in MB."""
     sizes = {}
     for name in ("data", "log"):
         files = (running.directory(0) / name).rglob("*")
@@ -136,7 +138,7 @@ def disk_megabytes(running: Running) -> dict[str, float]:
 def step(
     small: Running, grown: Running, keys: int, options: argparse.Namespace, rng: Random
 ) -> dict[str, Any]:
-    """Measure both stores under the same loads, in turns."""
+    """Measure both clusters alternately under the same loads."""
     row: dict[str, Any] = {"keys": keys, "loads": []}
     for gets in (0.0, 1.0):
         if gets and keys > SMALL and options.reads_first:
@@ -190,10 +192,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--keys", nargs="+", type=int, default=[200_000])
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=1.5, help="of each measurement")
+    parser.add_argument("--seconds", type=float, default=1.5, help="length of each measurement")
     parser.add_argument("--reads-first", type=float, default=0, metavar="SECONDS")
     parser.add_argument("--clients", type=int, default=100)
-    parser.add_argument("--size", type=int, default=256, help="bytes of a value")
+    parser.add_argument("--size", type=int, default=256, help="value size in bytes")
     parser.add_argument("--out", default="growth", help="name of the result file")
     options = parser.parse_args(arguments)
     rng, rows = Random(1), []
@@ -208,7 +210,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(f"filled to {keys:,} keys in {seconds:.1f} s, {rate:,.0f} puts/s", flush=True)
             held = keys
             settled = settle(grown)
-            print(f"  merged within {settled:.0f} s more", flush=True)
+            print(f"  compaction finished after another {settled:.0f} s", flush=True)
             row = step(small, grown, keys, options, rng)
             filled_in = {"fill_seconds": seconds, "fill_per_second": rate}
             rows.append({**row, **filled_in, "settle_seconds": settled})

@@ -1,15 +1,16 @@
-"""How long is a shard unavailable to clients while it moves, and does that grow with the shard?
+"""Measure a shard's unavailability during migration, for different shard sizes.
 
-Three node processes have two groups of three, with fsync on, all on one machine. A clerk puts
-256-byte values to one shard at a fixed rate, however fast they are answered (an open loop). The
-shard is filled to each size, and moved to and fro; before each move there is a rest to compare it
-with. If nobody serves a shard, its clients wait. So *unavailable* must be told from *slow*, and two
-stretches are looked at:
+Three nodes on one machine host two groups of three replicas, with fsync enabled. A client puts
+256-byte values to one shard at a fixed rate (open loop). The shard is filled to each size and moved
+back and forth, with a baseline period before each move. Clients wait while no group serves the
+shard, so unavailability appears as latency. To distinguish it from a general slowdown, the
+benchmark reports the slowest put and the longest gap between responses for two periods:
 
-- The hand-over: the last second before the shard has settled, with freeze and install in it. What
-  is printed is the longest time that a put took, and the longest one in which none was answered.
-- The whole move, in which the copy and the puts compete for the machine. Printed is the same for
-  each second of it, and for each second of the rests.
+- The cutover, which is the last second of the migration and includes the freeze and the install.
+- Each second of the whole migration, during which the shard transfer competes with the puts for the
+  machine. Each second of the baseline is reported for comparison.
+
+Usage:
 
     python bench/handover.py [MiB ...] [--moves 10] [--rate 2000]
 
@@ -69,17 +70,17 @@ MIB = 1024 * 1024
 
 @dataclass
 class Load:
-    """Puts at a fixed rate, and when each began and ended, in seconds."""
+    """A load generator that records the start and end time of each put, in seconds."""
 
     kv: Clerk
-    rate: float  # puts a second; 0: as many as are answered
-    spread: bool = False  # whether they go to all shards, not only to the one that moves
+    rate: float  # Puts per second, or 0 for a closed loop at full load.
+    spread: bool = False  # Whether to write to all shards instead of only the migrating one.
     spans: list[tuple[float, float]] = field(default_factory=list)
     failures: list[str] = field(default_factory=list)
     stopped: bool = False
 
     async def run(self) -> None:
-        if not self.rate:  # full load: then all that a move takes away shows in the rate
+        if not self.rate:  # At full load, the whole cost of a migration shows in the throughput.
             await asyncio.gather(*(self._again(Random(at)) for at in range(FULL_LOAD)))
             return
         rng, clock = Random(1), time.perf_counter
@@ -110,24 +111,24 @@ class Load:
         self.spans.append((began, time.perf_counter()))
 
     def between(self, begin: float, end: float) -> "Stretch":
-        """The puts of a stretch of time."""
+        """Return the statistics of the puts in a time interval."""
         inside = sorted(span[1] - span[0] for span in self.spans if begin <= span[0] < end)
         ends = sorted(span[1] for span in self.spans if begin <= span[1] < end)
         gaps = [after - before for before, after in pairwise([begin, *ends, end])]
         return Stretch(inside, max(gaps), len(ends) / (end - begin))
 
     def seconds(self, begin: float, end: float) -> list["Stretch"]:
-        """The puts of each whole second of a stretch."""
+        """Return the statistics for each whole second of a time interval."""
         return [self.between(begin + at, begin + at + 1) for at in range(int(end - begin))]
 
 
 @dataclass
 class Stretch:
-    """The puts of a stretch of time."""
+    """Statistics of the puts in a time interval."""
 
-    took: list[float]  # how many seconds each took that began in it, ascending
-    gap: float  # the longest time without any answer, in seconds
-    rate: float  # answers a second
+    took: list[float]  # Sorted latencies of the puts that started in the interval, in seconds.
+    gap: float  # Longest time without a response, in seconds.
+    rate: float  # Responses per second.
 
     @property
     def longest(self) -> float:
@@ -135,7 +136,7 @@ class Stretch:
 
 
 def ms(values: list[float]) -> str:
-    """The median and the largest of some seconds, in milliseconds."""
+    """Format the median and maximum of durations in seconds as milliseconds."""
     return f"{median(values) * 1000:.0f}/{max(values) * 1000:.0f}"
 
 
@@ -145,13 +146,13 @@ def percentile(stretches: list[Stretch], share: float) -> float:
 
 
 class Watch:
-    """Asks the nodes where the shard is."""
+    """A poller for the migration state of one shard."""
 
     def __init__(self, transport: GrpcTransport, endpoints: tuple[str, ...], shard: int) -> None:
         self._transport, self._endpoints, self._shard = transport, endpoints, shard
 
     async def phases(self) -> dict[int, str]:
-        """The shard's phase in each group, by the group's leader."""
+        """Return the shard's phase in each group, as reported by the group's leader."""
         found = {}
         for endpoint in self._endpoints:
             try:
@@ -167,7 +168,7 @@ class Watch:
         return found
 
     async def settled(self, gid: int) -> None:
-        """Return once the group serves the shard, and no other group has anything of it."""
+        """Wait until the group serves the shard and every other group has dropped it."""
         async with asyncio.timeout(SETTLE_SECONDS):
             while True:
                 phases = await self.phases()
@@ -178,7 +179,7 @@ class Watch:
 
 
 async def fill(kv: Clerk, mib: int, filled: int) -> None:
-    """Fill the shard up from `filled` to `mib` MiB."""
+    """Grow the shard from `filled` to `mib` MiB."""
     keys = [TAG + b"f%d" % number for number in range(filled * 1024, mib * 1024)]
     for at in range(0, len(keys), 256):
         await asyncio.gather(*[kv.put(key, FILLER) for key in keys[at : at + 256]])
@@ -187,7 +188,7 @@ async def fill(kv: Clerk, mib: int, filled: int) -> None:
 async def measure(
     kv: Clerk, control: ControllerClient, watch: Watch, shard: ShardId, moves: int, rate: float
 ) -> dict[str, Any]:
-    """Move the shard to and fro under load; print and return what was measured."""
+    """Move the shard back and forth under load, and print and return the results."""
     load = Load(kv, rate)
     loading = asyncio.ensure_future(load.run())
     await asyncio.sleep(2.0)
@@ -217,16 +218,16 @@ async def measure(
     share = median(one.rate for one in moving) / median(one.rate for one in still)
     print(
         f"{len(took)} moves of {median(took):.1f} s, load average {os.getloadavg()[0]:.0f}; ms, "
-        "median/worst:\n"
-        f"    hand-over: longest put {ms([one.longest for one in handovers])}, "
-        f"no answer {ms([one.gap for one in handovers])}\n"
-        f"    a second of a move: longest put {ms([one.longest for one in moving])}, "
-        f"no answer {ms([one.gap for one in moving])}\n"
-        f"    a second at rest: longest put {ms([one.longest for one in still])}, "
-        f"no answer {ms([one.gap for one in still])}\n"
-        f"    a put, p50 and p99: moving {percentile(moving, 0.5) * 1000:.1f} and "
-        f"{percentile(moving, 0.99) * 1000:.1f}, at rest {percentile(still, 0.5) * 1000:.1f} and "
-        f"{percentile(still, 0.99) * 1000:.1f}; answers a second: {share:.0%} of those at rest",
+        "median/max:\n"
+        f"    cutover: slowest put {ms([one.longest for one in handovers])}, "
+        f"longest gap {ms([one.gap for one in handovers])}\n"
+        f"    per second of migration: slowest put {ms([one.longest for one in moving])}, "
+        f"longest gap {ms([one.gap for one in moving])}\n"
+        f"    per second of baseline: slowest put {ms([one.longest for one in still])}, "
+        f"longest gap {ms([one.gap for one in still])}\n"
+        f"    put p50 and p99: migration {percentile(moving, 0.5) * 1000:.1f} and "
+        f"{percentile(moving, 0.99) * 1000:.1f}, baseline {percentile(still, 0.5) * 1000:.1f} and "
+        f"{percentile(still, 0.99) * 1000:.1f}; throughput: {share:.0%} of the baseline",
         flush=True,
     )
     return {
@@ -259,7 +260,8 @@ async def run(
             filled = mib
             print(f"{mib:4d} MiB: ", end="")
             rows.append({"MiB": mib, **await measure(kv, control, watch, shard, moves, rate)})
-            if mib <= FULL_LOAD_MIB_MAX:  # copies yield to clients, so a larger one takes too long
+            # Transfers yield to clients, so larger shards take too long.
+            if mib <= FULL_LOAD_MIB_MAX:
                 print(f"{mib:4d} MiB, full load: ", end="")
                 full = await measure(kv, control, watch, shard, moves, 0.0)
                 rows[-1]["answers at full load"] = full["answers, of those at rest"]

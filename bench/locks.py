@@ -1,14 +1,15 @@
-"""How long does a lock take that nobody has? And how long is it from one holder to the next?
+"""Measure the latency of uncontended locks and of lock handoff between clients.
 
     python -m bench.locks [--rounds 3] [--seconds 2] [--clients 2 4]
 
-Three nodes, two groups, every write synced; beside them three of etcd, asked at their leader, in
-turns. One client takes a lock and releases it, again and again, and another time puts a key. Then
-some clients, each with connections of its own, pass one lock on among them: what is timed is from
-the call that releases it to the next one's `acquire` having returned.
+The shardkv cluster has three nodes and two groups, with fsync enabled. Rounds alternate with a
+three-node etcd cluster, addressed at its leader. First, one client repeatedly acquires and releases
+a lock; plain puts serve as a baseline. Then several clients with separate connections compete for
+one lock. The handoff latency runs from the call to `release` until the next holder's `acquire`
+returns.
 
-etcd's locks belong to a *session*, a program's lease. Either that is there already, or there is one
-for each lock, as `etcdctl lock` makes it: a lock of ours needs nothing that was there before.
+An etcd lock requires a session, which is backed by a lease. The benchmark measures both a reused
+session and a new session per lock, as `etcdctl lock` creates. A shardkv lock needs no session.
 """
 
 import argparse
@@ -32,20 +33,20 @@ PUT: Final = "a put, to compare"
 PASSED_ON: Final = "holder to holder, {} clients"
 SESSION_EACH: Final = "etcd, a session each"
 HELD_SECONDS: Final = 0.05
-"""So long each has the lock that is passed on: the others wait by then."""
+"""How long each client holds the contended lock, so that the others are waiting on release."""
 
 Round = Mapping[str, float]
 Ask = Callable[[], Awaitable[Round]]
 
 
 def _round(took: Sequence[float]) -> Round:
-    """What is kept of so many times, in seconds."""
+    """Summarize latencies in seconds as a count, and p50 and p99 in milliseconds."""
     p50, p99 = quantile(took, 0.5) * 1e3, quantile(took, 0.99) * 1e3
     return {"times": len(took), "p50_ms": p50, "p99_ms": p99}
 
 
 async def again(running: Running, seconds: float, *, locks: bool) -> Round:
-    """One client takes a lock that nobody has, again and again; or it puts a key."""
+    """Measure uncontended lock and release cycles on one client, or puts if `locks` is false."""
     took: list[float] = []
     async with aio.connect(running.endpoints) as kv:
         await kv.put("a put", "x")
@@ -61,7 +62,7 @@ async def again(running: Running, seconds: float, *, locks: bool) -> Round:
 
 
 async def passed_on(running: Running, clients: int, seconds: float) -> Round:
-    """From the call that releases the lock until the next holder has it."""
+    """Measure the time from the release of a contended lock until the next client acquires it."""
     took: list[float] = []
     released = 0.0
     until = time.perf_counter() + seconds
@@ -92,7 +93,7 @@ async def theirs(peer: etcd.GoClient, what: str, clients: int, seconds: float) -
 def asks(
     running: Running, peer: etcd.GoClient | None, clients: Sequence[int], seconds: float
 ) -> Iterator[tuple[str, str, Ask]]:
-    """What is timed, of which store, and how."""
+    """Yield the label, the store name and the function of each measurement."""
     yield PUT, OURS, partial(again, running, seconds, locks=False)
     yield FREE, OURS, partial(again, running, seconds, locks=True)
     if peer is not None:
@@ -109,7 +110,7 @@ async def run(
     running: Running, peer: etcd.GoClient | None, options: argparse.Namespace
 ) -> list[dict[str, Any]]:
     async with aio.connect(running.endpoints) as kv:
-        await kv.put("first", "x", ttl=1, timeout=60)  # the groups come to the level of such keys
+        await kv.put("first", "x", ttl=1, timeout=60)  # Wait for the TTL feature level.
     every = list(asks(running, peer, options.clients, options.seconds))
     seen: list[list[Round]] = [[] for _ in every]
     for _ in range(options.rounds):
@@ -125,9 +126,9 @@ async def run(
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--clients", nargs="+", type=int, default=[2, 4], help="that pass it on")
+    parser.add_argument("--clients", nargs="+", type=int, default=[2, 4], help="contending clients")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=2.0, help="of each measurement")
+    parser.add_argument("--seconds", type=float, default=2.0, help="length of each measurement")
     parser.add_argument("--out", default="locks", help="name of the result file")
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:

@@ -1,7 +1,4 @@
-"""What the benches share: CPU time and memory of processes, medians and the like, result files.
-
-Measures nothing itself.
-"""
+"""Shared benchmark utilities: process CPU time and memory, statistics, and result files."""
 
 import argparse
 import json
@@ -25,18 +22,18 @@ SAMPLE_SECONDS: Final = 0.05
 
 
 def cpu_seconds(pid: int) -> float:
-    """User and system time of all threads of a process so far, in steps of 10 ms."""
+    """Return the user and system CPU time of all threads of a process, with 10 ms resolution."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_A_SECOND
 
 
 def memory_megabytes(pid: int, name: str = "RssAnon") -> float:
-    """Resident memory of a process in MB (10^6 bytes).
+    """Return the resident memory of a process in MB (10^6 bytes).
 
     Args:
-        name: Which field of /proc/PID/status to read. `RssAnon` is the process's own memory.
-            `RssFile` is mapped files, which the kernel takes back when it needs room. `VmRSS` is
-            all of it, and `VmHWM` the most that this ever was.
+        name: The field of /proc/PID/status to read. `RssAnon` is anonymous memory. `RssFile` is
+            mapped files, which the kernel can reclaim. `VmRSS` is the total, and `VmHWM` is its
+            peak.
     """
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith(f"{name}:"):
@@ -45,14 +42,14 @@ def memory_megabytes(pid: int, name: str = "RssAnon") -> float:
 
 
 class CpuWatch:
-    """Samples the CPU time of processes, so that it is known afterwards for any stretch of time.
+    """A sampler that can report the CPU time of processes for any past interval.
 
-    That is needed because a load generator says only afterwards when its load began and ended (by
-    `time.time()`, which all processes of a machine share). So its start does not count.
+    A load generator reports its start and end (as `time.time()` values, which are comparable across
+    processes) only after it finishes. Sampling makes it possible to exclude its startup time.
 
     Args:
-        pids: Gives names and process ids. It is called for each sample, since nodes may come and
-            go.
+        pids: Returns the process IDs by name. It is called for each sample, because nodes can start
+            and exit.
     """
 
     def __init__(self, pids: Callable[[], Mapping[str, int]]) -> None:
@@ -80,10 +77,10 @@ class CpuWatch:
             try:
                 self._samples.setdefault(name, []).append((time.time(), cpu_seconds(pid)))
             except (FileNotFoundError, ProcessLookupError):
-                continue  # it has ended
+                continue  # The process has exited.
 
     def between(self, begin: float, end: float) -> dict[str, float]:
-        """The CPU seconds that each process used between two moments."""
+        """Return the CPU seconds that each process used between `begin` and `end`."""
         return {
             name: max(0.0, _at(samples, end) - _at(samples, begin))
             for name, samples in self._samples.items()
@@ -91,7 +88,7 @@ class CpuWatch:
 
 
 def _at(samples: Sequence[tuple[float, float]], moment: float) -> float:
-    """The CPU time at a moment, interpolated between the samples around it."""
+    """Return the CPU time at `moment`, interpolated between the adjacent samples."""
     place = bisect_left(samples, (moment, 0.0))
     if place == 0:
         return samples[0][1]
@@ -106,16 +103,17 @@ def median(values: Iterable[float]) -> float:
 
 
 def quantile(values: Sequence[float], share: float) -> float:
-    """The value that `share` of all values lie below; 0 if there are none."""
+    """Return the `share` quantile (0 to 1) of the values, or 0 if there are none."""
     ordered = sorted(values)
     return ordered[min(int(len(ordered) * share), len(ordered) - 1)] if ordered else 0.0
 
 
 def save(name: str, options: argparse.Namespace | Mapping[str, Any], **fields: Any) -> Path:
-    """Write what was measured, on which machine, with which options.
+    """Write a result file, including a description of the machine and the options.
 
     Args:
-        name: `bench/results/NAME.json` is written; `NAME.json` alone if that is an absolute path.
+        name: The results go to `bench/results/NAME.json`, or to `NAME.json` if `name` is an
+            absolute path.
         fields: The results. A field named `about` replaces the description of this process's build.
     """
     given = vars(options) if isinstance(options, argparse.Namespace) else dict(options)
@@ -153,7 +151,7 @@ def commit_of(directory: Path) -> str:
 
 
 def is_compiled() -> bool:
-    """Whether this process runs the compiled build (`make fast`)."""
+    """Return whether this process runs the compiled build (`make fast`)."""
     return not str(raft.core.raft.__file__).endswith(".py")
 
 
@@ -174,7 +172,7 @@ def _plain(value: Any) -> Any:
 
 
 def _rounded(value: Any) -> Any:
-    """Round all numbers to four digits after the point: no figure here is more exact."""
+    """Round all floats to four decimal places, which exceeds the precision of the measurements."""
     if isinstance(value, float):
         return round(value, 4)
     if isinstance(value, Mapping):

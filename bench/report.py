@@ -44,7 +44,7 @@ published results alone unless you add `--publish`. Failed operations never coun
 they are listed, and the command fails. Clusters use ports from 8300, or from `BENCH_PORT`, and keep
 their data in `TMPDIR`, which must be on a real disk for fsync to count.
 
-For any other section, run the command below it with `.venv/bin/python`, and then
+To repeat another section, run the command shown at its end with `.venv/bin/python`, and then
 `python -m bench.report`. Transactions, locks and watches include etcd if Debian's `golang-go` and
 `golang-etcd-server-dev` are installed. The gateway benchmark needs `redis-server`.
 """

@@ -1,9 +1,10 @@
-"""Does the store gain from machines? 3, 6 and 9 nodes, one group for each three of them.
+"""Measure how throughput scales with 3, 6 and 9 nodes, with one group per three nodes.
 
-So that one machine can play many, each node is held to a share of a core: by the kernel's control
-groups, which takes root. As many operations are in flight for each three nodes. The load comes from
-this process, which is not held to anything. Where a leader's share is used up, what a node computes
-for an operation decides, so that is printed, too: it hardly depends on what else the machine does.
+To emulate several machines on one, each node is limited to a share of a core with cgroups, which
+requires root. The number of operations in flight grows in proportion to the nodes. This process
+generates the load and has no CPU limit. Once a leader reaches its limit, CPU time per operation
+determines the throughput. The benchmark prints that figure too, because other activity on the
+machine barely affects it.
 
     python -m bench.scaleout
     python -m bench.scaleout --nodes 3 6 --share 0.2 --in-flight 150 500
@@ -36,7 +37,7 @@ CPU_2: Final = Path("/sys/fs/cgroup")
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--nodes", nargs="+", type=int, default=[3, 6, 9])
-    parser.add_argument("--share", type=float, default=0.12, help="of a core, for each node")
+    parser.add_argument("--share", type=float, default=0.12, help="CPU limit per node, in cores")
     parser.add_argument("--in-flight", nargs="+", type=int, default=[150, 500])
     parser.add_argument("--seconds", type=float, default=8.0)
     parser.add_argument("--out", default="scaleout", help="name of the result file")
@@ -60,7 +61,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 @contextlib.contextmanager
 def held(pids: Sequence[int], share: float) -> Iterator[None]:
-    """Let each process have no more than this share of a core."""
+    """Limit each process to `share` of a core for the duration of the block."""
     is_first = (CPU_1 / "cpu.cfs_quota_us").exists()
     cages = [(CPU_1 if is_first else CPU_2) / f"shardkv-{os.getpid()}-{pid}" for pid in pids]
     quota = int(PERIOD_MICROSECONDS * share)
@@ -74,7 +75,7 @@ def held(pids: Sequence[int], share: float) -> Iterator[None]:
                 (cage / "cpu.max").write_text(f"{quota} {PERIOD_MICROSECONDS}")
             (cage / "cgroup.procs").write_text(str(pid))
     except OSError as error:
-        sys.exit(f"nodes cannot be held to a share of a core here: {error}")
+        sys.exit(f"cannot set cgroup CPU limits for the nodes (root is required): {error}")
     try:
         yield
     finally:
@@ -86,7 +87,7 @@ def held(pids: Sequence[int], share: float) -> Iterator[None]:
 
 
 async def measured(running: Running, in_flight: int, kind: str, seconds: float) -> dict[str, Any]:
-    """Operations a second of a load in which so many are always in flight."""
+    """Measure throughput and CPU usage with `in_flight` concurrent operations."""
     done = 0
 
     async def client(rng: Random, until: float) -> None:
@@ -119,15 +120,15 @@ async def measured(running: Running, in_flight: int, kind: str, seconds: float) 
 
 
 def shown(rows: Sequence[dict[str, Any]]) -> None:
-    """The last row, and how it compares to the fewest nodes under the same load."""
+    """Print the last row, and record its speedup over the smallest cluster under the same load."""
     row = rows[-1]
     alike = [r for r in rows if (r["in_flight"], r["kind"]) == (row["in_flight"], row["kind"])]
     row["gain"] = row["rate"] / alike[0]["rate"]
     shares = " ".join(f"{share:.0%}" for share in row["shares"])
     print(
-        f"{row['nodes']} nodes, {row['in_flight']} in flight for each three, {row['kind']}: "
-        f"{row['rate']:,.0f}/s, {row['gain']:.2f} times; {row['microseconds']:.0f} µs an operation;"
-        f" of a core, by node: {shares}",
+        f"{row['nodes']} nodes, {row['in_flight']} in flight per group, {row['kind']}: "
+        f"{row['rate']:,.0f}/s, speedup {row['gain']:.2f}; {row['microseconds']:.0f} µs of CPU "
+        f"per operation; CPU usage by node: {shares}",
         flush=True,
     )
 

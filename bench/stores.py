@@ -1,7 +1,7 @@
-"""Three-node clusters of shardkv and etcd behind one interface, open or protected.
+"""A common interface to three-node shardkv and etcd clusters, with optional TLS and authentication.
 
-A protected cluster uses TLS on every port, including between its nodes. Its clients log in as a
-user who may read and write only the benchmark's key prefix.
+With TLS, a cluster encrypts every port, including traffic between its nodes, and its clients log in
+as a user that can read and write only the benchmark's key prefix.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ USER: Final = "bench"
 WAIT_SECONDS_MAX: Final = 60.0
 FILL_BATCH: Final = 100
 ETCD_QUOTA_BYTES: Final = 8 * 1024**3
-"""etcd keeps old revisions until told to compact, and by default refuses writes at 2 GiB."""
+"""etcd keeps old revisions until it is compacted, and by default rejects writes at 2 GiB."""
 
 
 class Certificates(NamedTuple):

@@ -1,11 +1,13 @@
-"""What does a transaction cost beside a put, and beside etcd's? Who gets on at hot keys?
+"""Compare transactions with plain puts and with etcd, and measure fairness on hot keys.
 
-Three nodes, two groups, every write synced. In each round all loads are measured one after the
-other, by one client process with so many callers, and ratios are taken within the round. A
-transaction checks that two keys are there, and puts both, 256 bytes each. So does etcd's, asked at
-its leader; etcd has one group. At the hot keys each caller moves money between two of ten accounts,
-again and again: once by `txn` with a check and two additions, once by `transact`, which reads first
-and is repeated if another was faster.
+The shardkv cluster has three nodes and two groups, with fsync enabled. Each round measures all
+loads in sequence from one client process with the given number of concurrent callers, and ratios
+are computed within a round. A transaction checks that two keys exist and writes 256 bytes to each.
+etcd, which has a single Raft group, receives the same transaction at its leader.
+
+In the hot-key loads, each caller repeatedly transfers money between two of ten accounts. One load
+uses `txn` with a check and two additions. The other uses `transact`, which reads first and retries
+on a conflict.
 
     python -m bench.transactions --rounds 5 --seconds 2
 """
@@ -48,7 +50,7 @@ Act = Callable[[Random], Awaitable[object]]
 async def measured(
     act: Act, clients: int, seconds: float, pids: Mapping[str, int]
 ) -> dict[str, Any]:
-    """So many callers do it again and again. Returns how often, and how long it took them."""
+    """Run `act` in `clients` closed loops, and return throughput, latency and CPU time."""
     took: list[list[float]] = [[] for _ in range(clients)]
     used = {name: cpu_seconds(pid) for name, pid in pids.items()}
     own_used = time.process_time()
@@ -76,7 +78,7 @@ async def measured(
 
 
 async def loads(kv: Clerk, load: Workload) -> dict[str, Act]:
-    """What is measured, by its name."""
+    """Write the initial keys, and return the operation of each load by name."""
     await fill(kv, load, Random(0))
     draw = ValueGenerator(Random(1), load.value_bytes).draw
     assert kv.config is not None
@@ -135,7 +137,7 @@ async def run(
     pids = {f"n{number + 1}": pid for number, pid in enumerate(running.pids)}
     async with aio.connect(",".join(running.endpoints)) as kv:
         acts = await loads(kv, load)
-        for act in acts.values():  # sessions are opened, and the groups let transactions in
+        for act in acts.values():  # Open sessions and wait for the transaction feature level.
             await measured(act, 10, 0.5, pids)
         for clients in options.clients:
             seen: dict[str, list[dict[str, Any]]] = {}
@@ -160,7 +162,7 @@ async def run(
 
 
 def told(name: str, rounds: list[dict[str, Any]], puts: list[dict[str, Any]]) -> str:
-    """One line; the ratios to a put are medians over the rounds."""
+    """Format a result line. The ratios to plain puts are medians over the rounds."""
 
     def ratio(what: str) -> float:
         return median(mine[what] / put[what] for mine, put in zip(rounds, puts, strict=True))
@@ -177,8 +179,8 @@ def told(name: str, rounds: list[dict[str, Any]], puts: list[dict[str, Any]]) ->
     if name == ETCD:
         return line
     return (
-        f"{line}  longest {middle('longest_ms'):6.0f} ms"
-        f"  a client did {middle('least_of_one'):.0f} to {middle('most_of_one'):.0f}"
+        f"{line}  max {middle('longest_ms'):6.0f} ms  {middle('least_of_one'):.0f} to "
+        f"{middle('most_of_one'):.0f} operations per client"
     )
 
 
@@ -186,8 +188,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--clients", nargs="+", type=int, default=[1, 10, 100])
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=1.0, help="of each measurement")
-    parser.add_argument("--size", type=int, default=256, help="bytes of a value")
+    parser.add_argument("--seconds", type=float, default=1.0, help="length of each measurement")
+    parser.add_argument("--size", type=int, default=256, help="value size in bytes")
     parser.add_argument("--out", default="transactions", help="name of the result file")
     options = parser.parse_args()
     with contextlib.ExitStack() as stack:

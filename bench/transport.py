@@ -1,9 +1,9 @@
-"""What does a call, and what does a frame, cost between two processes over gRPC?
+"""Measure RPC and frame throughput between two processes over the gRPC transport.
 
     python bench/transport.py [--loop asyncio|uvloop] [--seconds 3] [--body 300]
 
-One process asks and another one answers, both on this machine. Printed are calls a second and their
-round trips, with 1 to 500 of them in flight, and frames a second through a channel.
+The client and the server both run on this machine. The benchmark prints calls per second and
+round-trip latency with 1 to 500 calls in flight, and frames per second through a channel.
 """
 
 import argparse
@@ -15,7 +15,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 
 CLUSTER = b"bench".ljust(16, b"\0")
-PATIENCE = 10.0  # seconds
+PATIENCE = 10.0  # RPC timeout, in seconds
 
 
 def loop_factory(name: str) -> type[asyncio.AbstractEventLoop] | None:
@@ -27,7 +27,7 @@ def loop_factory(name: str) -> type[asyncio.AbstractEventLoop] | None:
 
 
 async def answer() -> None:
-    """Run the other process: it echoes calls and counts frames until it is killed."""
+    """Run the server, which echoes calls and counts frames until it is killed."""
     frames = 0
 
     def count(_: bytes) -> None:

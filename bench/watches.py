@@ -1,15 +1,16 @@
-"""How soon does a change reach its watchers? What do a thousand watches cost a node?
+"""Measure the delivery latency of change events and the overhead of watches.
 
     python -m bench.watches [--watchers 100] [--rate 1000] [--rounds 3] [--seconds 3] [--many 1000]
 
-There are three nodes with one group, a process that writes, and one that watches. First, so many
-watches follow a prefix while so many writes a second go on: those of one client, which asks once
-for all of them, and those of a client each. What is measured is the time from the call of the put
-to each watcher's hearing of it, commit included: when one write in 100 is to a watched key, and
-when all are. The same is measured at etcd's leader, in turns; there one program writes and watches.
-Then there are a thousand watches at the leader, on prefixes of their own, and it is told what
-memory they took, and what they cost an idle node. At last, whether puts are slower while somebody
-watches other keys: both take turns in one run.
+The cluster has three nodes and one group. One process writes and another watches. There are three
+measurements:
+
+- Latency from the start of a put, including its commit, until each watcher receives the event. The
+  watchers follow one prefix while puts run at a fixed rate. They either share one client, which
+  polls once for all of them, or have one client each. Either 1 put in 100 or every put goes to a
+  watched key. Rounds alternate with etcd, where one program writes and watches at the leader.
+- The leader's memory and idle CPU usage with 1,000 watches on distinct prefixes.
+- Put throughput with and without a watch on unrelated keys, alternating within one run.
 """
 
 import argparse
@@ -31,16 +32,16 @@ from shardkv.client.watches import Watch
 
 WATCHED: Final = "watched/"
 CASES: Final = ((100, False), (1, False), (100, True))
-"""One write in so many is to a watched key; whether each watcher is a client of its own."""
+"""Pairs of (puts per watched put, whether each watcher has its own client)."""
 TURNS: Final = 7
 REST_SECONDS: Final = 10.0
-"""So long it is watched what idle watches cost."""
+"""How long the CPU usage of idle watches is measured."""
 
 Figures = dict[str, Any]
 
 
 async def write(endpoints: str, rate: float, share: int, seconds: float) -> None:
-    """Write at a steady rate, each `share`-th to a watched key; the value is the call's time."""
+    """Put timestamps at a fixed rate. One put in `share` goes to a watched key."""
     async with aio.connect(endpoints) as kv:
         loop = asyncio.get_running_loop()
         begun, tasks = loop.time(), []
@@ -54,7 +55,7 @@ async def write(endpoints: str, rate: float, share: int, seconds: float) -> None
 async def reached(
     running: Running, watchers: int, rate: float, share: int, seconds: float, *, apart: bool
 ) -> Figures:
-    """How long changes took to each of the watchers."""
+    """Measure the latency from each put until each watcher receives its event."""
     found: list[float] = []
 
     async def listen(kv: Clerk) -> None:
@@ -111,7 +112,7 @@ async def reached_theirs(
 async def soon(
     running: Running, peer: etcd.GoClient | None, options: argparse.Namespace
 ) -> list[Figures]:
-    """In turns, how soon changes reach the watchers of ours and of etcd."""
+    """Measure event latency on shardkv and etcd in alternating rounds."""
     rows: list[Figures] = []
     for share, apart in CASES:
         how = (options.watchers, options.rate, share, options.seconds)
@@ -125,9 +126,10 @@ async def soon(
             rows.append({"share": share, "apart": apart, "store": store, "rounds": rounds})
             p50, p99, told, busiest = (median(one[n] for one in rounds) for n in rounds[0])
             print(
-                f"{store:8} {options.watchers} watchers of {'a client each' if apart else 'one'}, "
+                f"{store:8} {options.watchers} watchers "
+                f"({'separate clients' if apart else 'shared client'}), "
                 f"{options.rate:g} writes/s, 1 in {share} watched: p50 {p50:.1f} ms, "
-                f"p99 {p99:.1f} ms; each was told {told:.0f} changes; the busiest node computes "
+                f"p99 {p99:.1f} ms; {told:.0f} events per watcher; the busiest node uses "
                 f"{busiest:.0%} of a core",
                 flush=True,
             )
@@ -135,7 +137,7 @@ async def soon(
 
 
 async def many(running: Running, watches: int) -> Figures:
-    """What so many watches cost."""
+    """Measure the leader's memory and CPU overhead for `watches` idle watches."""
     leader = running.leader()
     before = memory_megabytes(running.pid(leader))
     async with aio.connect(running.endpoints) as kv:
@@ -162,9 +164,9 @@ async def many(running: Running, watches: int) -> Figures:
         "heard_ms": heard,
     }
     print(
-        f"{watches} watches began in {took:.1f} s; the leader's memory grew by "
-        f"{after - before:.1f} MB, {(after - before) * 1e3 / watches:.1f} KB each; at rest "
-        f"they take {cpu / REST_SECONDS:.1%} of a core; a change was heard after {heard:.1f} ms",
+        f"{watches} watches started in {took:.1f} s; the leader's memory grew by "
+        f"{after - before:.1f} MB, {(after - before) * 1e3 / watches:.1f} KB each; idle CPU "
+        f"usage {cpu / REST_SECONDS:.1%} of a core; event latency {heard:.1f} ms",
         flush=True,
     )
     return found
@@ -175,7 +177,7 @@ async def _watch(kv: Clerk, prefix: str) -> Watch:
 
 
 async def puts(kv: Clerk, seconds: float) -> float:
-    """Puts a second, with 100 in flight."""
+    """Return puts per second with 100 puts in flight."""
     loop = asyncio.get_running_loop()
     begun, done = loop.time(), 0
 
@@ -190,7 +192,7 @@ async def puts(kv: Clerk, seconds: float) -> float:
 
 
 async def compare(running: Running) -> list[float]:
-    """How puts fare while somebody watches other keys, of those that nobody watches beside."""
+    """Return the ratios of put throughput with and without a watch on unrelated keys."""
     ratios = []
     async with aio.connect(running.endpoints) as kv, aio.connect(running.endpoints) as other:
         await puts(kv, 2.0)
@@ -200,7 +202,7 @@ async def compare(running: Running) -> list[float]:
                 watched = await puts(kv, 1.0)
             ratios.append(watched / alone)
     print(
-        f"puts while somebody watches other keys: x{median(ratios):.3f} "
+        f"relative put throughput with a watch on other keys: x{median(ratios):.3f} "
         f"({min(ratios):.3f} to {max(ratios):.3f})"
     )
     return ratios
@@ -221,7 +223,7 @@ def main() -> None:
     parser.add_argument("--watchers", type=int, default=100)
     parser.add_argument("--rate", type=float, default=1000)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=3, help="of each round")
+    parser.add_argument("--seconds", type=float, default=3, help="length of each round")
     parser.add_argument("--many", type=int, default=1000)
     parser.add_argument("--write", nargs=4, help=argparse.SUPPRESS)
     parser.add_argument("--out", default="watches", help="name of the result file")

@@ -1,7 +1,7 @@
-"""The directory of the client's packages.
+"""Add the directory that contains the client's packages to `sys.path`.
 
-`shardkv_client.pth` puts it at the end of Python's path. Where such files are not read, as after
-`pip install --target`, import this module first.
+`shardkv_client.pth` normally does this at startup. If `.pth` files are not processed, as after `pip
+install --target`, import this module first.
 """
 
 import sys

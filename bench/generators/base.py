@@ -1,4 +1,4 @@
-"""What every load generator returns, and how its result is combined with CPU times."""
+"""The result type of the load generators, and CPU time accounting for a load."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -14,7 +14,7 @@ class Taken:
 
     figures: BenchSummary
     began: float
-    """A `time.time()`."""
+    """The start time, as a `time.time()` value."""
     seconds: float
     client_cpu_seconds: float
     """The CPU time of all client processes together."""

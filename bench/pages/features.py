@@ -75,7 +75,8 @@ def locks(found: Found) -> Section:
         to = "" if row is ours else spread(ratio(ours["rounds"], row["rounds"], "p50_ms"))
         p50, p99 = (f"{middle(row, name):.1f}" for name in ("p50_ms", "p99_ms"))
         store = "etcd, new session" if row["store"] == lock_bench.SESSION_EACH else row["store"]
-        lines.append((row["what"], store, p50, p99, to))
+        operation = row["what"].replace("holder to holder", "lock handoff")
+        lines.append((operation, store, p50, p99, to))
     yield table(("Operation", "Store", "p50 ms", "p99 ms", "shardkv's p50 / etcd's"), lines, left=2)
 
 
@@ -132,7 +133,7 @@ def files(found: Found) -> Section:
 
 
 def gateway(found: Found) -> Section:
-    yield "## Through the Redis gateway\n"
+    yield "## Redis gateway\n"
     yield (
         "The table shows the CPU time of one command through [`shardkv redis`](redis.md), with 50 "
         "connections and 256-byte values. The ratios compare the gateway and three nodes with the "

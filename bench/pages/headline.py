@@ -37,13 +37,13 @@ def clients(found: Found) -> Section:
     yield from tables(found)
     for problem in problems(found):
         yield f"**Warning:** {problem}.\n"
-    yield "### The loads\n"
+    yield "### Workloads\n"
     yield table(
         ("Load", "shardkv", "etcd, addressed at its leader"),
         [
             ("**Processes:** one blocking call in flight each, as under gunicorn or Celery",
              "`shardkv.connect`", "python-etcd3 0.12 on the same interpreter"),
-            ("**Threads:** one process with one shared client", "the same", "the same"),
+            ("**Threads:** one process with one shared client", "as above", "as above"),
             ("**HTTP:** wrk, with JSON on keep-alive connections", "`/kv/{key}` at the leader",
              "its JSON gateway"),
             ("**gRPC:** one unary call in flight per connection, from a generator that writes "
@@ -65,7 +65,10 @@ def clients(found: Found) -> Section:
     )
     yield _generator_load(found)
     yield "### Cost of TLS and authentication\n"
-    yield "The protected cluster's rate, divided by the open cluster's in the same round:\n"
+    yield (
+        "Throughput with TLS and authentication, divided by throughput without them in the "
+        "same round:\n"
+    )
     yield _protection_table(found)
 
 
@@ -116,7 +119,7 @@ def outage_table(found: Found) -> str:
         seconds = [kill["seconds"] for kill in kills]
         times = (f"{value:.2f}" for value in (median(seconds), min(seconds), max(seconds)))
         lines.append((store, len(kills), *times, sum(kill["errors"] for kill in kills)))
-    head = ("Store", "Kills", "Median outage, s", "Shortest", "Longest", "Calls that raised")
+    head = ("Store", "Kills", "Median outage, s", "Minimum, s", "Maximum, s", "Failed calls")
     return table(head, lines)
 
 
@@ -184,7 +187,7 @@ def _cells(stores: Mapping[str, Rounds]) -> Iterator[str]:
 
 
 def _generator_load(found: Found) -> str:
-    """Say how busy the generators were that run on one thread, and where they may be the limit."""
+    """Report the CPU usage of the single-threaded generators, and flag possible bottlenecks."""
     cores = {
         f"{store}, {operation}s, {ROWS[name].title}": median(
             one["cpu_us"]["client"] * one["per_second"] / 1e6 for one in rounds

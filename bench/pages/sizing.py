@@ -13,11 +13,11 @@ HANDOVER_COLUMNS: Final = {
     "moves": "Moves",
     "seconds a move": "Seconds per move",
     "longest put of a hand-over, ms": "Slowest put at cutover, median ms",
-    "the worst, ms": "Maximum ms",
+    "the worst, ms": "Slowest put at cutover, max ms",
     "p99 moving, ms": "p99 during move, ms",
     "p99 at rest, ms": "p99 before, ms",
     "answers, of those at rest": "Relative put rate",
-    "answers at full load": "At full load",
+    "answers at full load": "Relative rate at full load",
     "failed": "Failed puts",
 }
 TRANSFER_COLUMNS: Final = {
@@ -40,7 +40,7 @@ def transfer(found: Found) -> Section:
 
 
 def handover(found: Found) -> Section:
-    yield "## Shard moves under load\n"
+    yield "## Shard migration under load\n"
     yield (
         f"A client makes {found['about']['options']['rate']:,.0f} puts per second to a shard that "
         "moves between two groups on the same three nodes. The transfer yields to client requests, "
@@ -68,7 +68,7 @@ def events(found: Found) -> Section:
     if "newcomer" in found:
         rows.append(
             (
-                "From `ctl add-replica` until the replica votes",
+                "From `ctl add-replica` until the replica is a voter",
                 f"{found['newcomer']['seconds']:.2f}",
             )
         )
@@ -94,9 +94,9 @@ def events(found: Found) -> Section:
 def growth(found: Found) -> Section:
     yield "## Large data sets\n"
     yield (
-        f"Two clusters alternately get a pipelined load of {found['about']['options']['clients']} "
-        "operations in flight, while the other is paused. One stays at 10,000 keys and the other "
-        "grows. Parentheses hold the growing cluster's rate divided by the small one's. Compaction "
+        f"Two clusters alternately run a pipelined load with {found['about']['options']['clients']} "
+        "operations in flight; the idle one is paused. One stays at 10,000 keys and the other "
+        "grows. Parentheses show the growing cluster's rate divided by the small one's. Compaction "
         "caused by the puts counts toward their time. Memory is that of the largest node; the "
         "kernel can reclaim the mapped part.\n"
     )
@@ -110,7 +110,7 @@ def growth(found: Found) -> Section:
     ]  # fmt: skip
     yield table(
         ("Keys", "Puts/s", "Gets/s", "Anonymous memory, MB", "Mapped memory, MB",
-         "Data on disk, MB", "Log on disk, MB"),
+         "Data on disk, MB", "Raft log on disk, MB"),
         rows,
     )  # fmt: skip
 
@@ -121,11 +121,11 @@ def _growth_cell(load: Found) -> str:
 
 
 def scaleout(found: Found) -> Section:
-    yield "## Adding nodes\n"
+    yield "## Scale-out\n"
     yield (
         f"Each node is limited to {found['about']['options']['share']:.0%} of a core, so that one "
         "machine can stand in for several. Every three nodes add one group and the given number of "
-        "pipelined operations. A cell shows operations per second, the gain over the smallest "
+        "pipelined operations. A cell shows operations per second, the speedup over the smallest "
         "cluster, and the CPU time per operation of all nodes.\n"
     )
     loads = sorted({(row["kind"], row["in_flight"]) for row in found["rows"]}, reverse=True)
@@ -158,7 +158,7 @@ def groups(found: Found) -> Section:
             cells.append(f"{form.format(mean)} ({form.format(max(values))})")
         rows.append([*cells, f"{row['started_seconds']:.1f}"])
     yield table(
-        ("Groups", "Share of a core", "Frames sent/s", "Raft messages sent/s",
+        ("Groups", "CPU, share of a core", "Frames sent/s", "Raft messages sent/s",
          "Anonymous memory, MB", "Cluster startup, s"),
         rows,
     )  # fmt: skip

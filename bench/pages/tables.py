@@ -12,14 +12,14 @@ Section: TypeAlias = Iterator[str]
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[object]], left: int = 1) -> str:
-    """A Markdown table; all but the first `left` columns are right-aligned."""
+    """Format a Markdown table. All but the first `left` columns are right-aligned."""
     marks = ["---" if at < left else "---:" for at in range(len(head))]
     lines = [head, marks, *([str(cell) for cell in row] for row in rows)]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines) + "\n"
 
 
 def middle(row: Mapping[str, Any], name: str) -> float:
-    """The median over a row's rounds."""
+    """Return the median of a figure over a row's rounds."""
     return median(one[name] for one in row["rounds"])
 
 

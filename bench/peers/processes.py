@@ -1,4 +1,4 @@
-"""Runs the processes of a peer: starts them, waits until they listen, and kills them at the end."""
+"""Process management for the servers that the benchmarks compare against."""
 
 import contextlib
 import socket
@@ -15,12 +15,13 @@ STARTED_SECONDS_MAX: Final = 30.0
 def running(
     commands: Sequence[Sequence[str]], ports: Sequence[int], logs: Path
 ) -> Iterator[list[int]]:
-    """Run all commands until the block ends. The block begins once all ports of 127.0.0.1 answer,
-    and gets the process ids, in order.
+    """Run the commands for the duration of the block, and yield their process IDs in order.
+
+    The block starts once all `ports` on 127.0.0.1 accept connections.
 
     Raises:
-        RuntimeError: a process ended, or did not listen in time. The message has the end of its
-            log.
+        RuntimeError: A process exited or did not listen in time. The message includes the end of
+            its log.
     """
     children: list[subprocess.Popen[bytes]] = []
     with contextlib.ExitStack() as stack:

@@ -14,7 +14,7 @@ PORT: Final = BASE_PORT + 99
 
 
 def missing() -> str:
-    """How to install what is missing; "" if nothing is."""
+    """Return the command that installs the missing programs, or "" if none are missing."""
     found = shutil.which("redis-server") and shutil.which("redis-benchmark")
     return "" if found else "apt-get install redis-server"
 

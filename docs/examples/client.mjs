@@ -1,4 +1,4 @@
-// A client in another language: gRPC from Node.js.
+// An example Node.js client for the gRPC API.
 //
 //   npm install @grpc/grpc-js @grpc/proto-loader
 //   cp labrpc/grpc/kv.proto docs/examples/client.mjs .
@@ -8,11 +8,11 @@ import grpc from "@grpc/grpc-js";
 import loader from "@grpc/proto-loader";
 
 const file = new URL("kv.proto", import.meta.url).pathname;
-const definition = loader.loadSync(file, { keepCase: true, longs: String }); // a version has up to 63 bits
+const definition = loader.loadSync(file, { keepCase: true, longs: String }); // versions use up to 63 bits
 const { Kv } = grpc.loadPackageDefinition(definition).shardkv.v1;
-const kv = new Kv(process.argv[2], grpc.credentials.createInsecure()); // createSsl(ca, key, certificate)
+const kv = new Kv(process.argv[2], grpc.credentials.createInsecure()); // for TLS: createSsl(ca, key, certificate)
 
-/** Ask until it is done: a write has a name, by which it is done once. */
+/** Call a method with up to 5 attempts. `request_id` is an idempotency key, so writes are safe to retry. */
 async function ask(method, request) {
   for (let tries = 5; ; tries--) {
     try {
@@ -35,6 +35,6 @@ console.log(`${value} at version ${version}`);
 try {
   await ask("Put", { key, value: Buffer.from("bye"), if_version: "0", request_id: randomUUID() });
 } catch (error) {
-  console.log(`${grpc.status[error.code]}: ${error.details}`); // it is there already
+  console.log(`${grpc.status[error.code]}: ${error.details}`); // the key already exists
 }
 kv.close();

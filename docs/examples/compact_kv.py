@@ -1,11 +1,11 @@
-"""A whole key/value server for the kvraft tests, written to docs/labs-interface.md.
+"""A complete key/value server for the kvraft lab, implementing docs/labs-interface.md.
 
     python -m labs run kvraft --impl docs/examples/compact_kv.py:CompactKv
 
-It stands on the Raft of compact_raft.py. Every request goes through the log, reads too, so that
-whoever answers has heard of everything before it. A clerk numbers its requests, and each server
-remembers, as part of the replicated state, the last number of every clerk and what was answered:
-a repeated request is answered again and not done again.
+The server is built on compact_raft.py. Every request, including a read, goes through the Raft log,
+so the server that replies has applied all earlier requests. Each clerk (client) gives its requests
+sequence numbers. For deduplication, the replicated state holds each clerk's last sequence number
+and reply, so a retried write gets the original reply and is not applied twice.
 """
 
 import asyncio
@@ -19,20 +19,20 @@ from compact_raft import CompactRaft
 from labs.raft import ApplyMsg
 
 WAIT_SECONDS = 1.0
-"""A request that has no outcome after so long is answered by nothing; its clerk asks again."""
+"""How long a server waits for a request to be applied before it tells the clerk to retry."""
 PAUSE_SECONDS = 0.02
-"""Of a clerk that has found no leader."""
+"""A clerk's backoff after it has tried the last server without finding the leader."""
 
 
 class Clerk:
-    """One client. `ends` lead to the servers, and no request is open beside another."""
+    """A client with at most one request in flight. `ends` holds an RPC endpoint for each server."""
 
     def __init__(self, ends: Sequence[Any], rng: Random) -> None:
         self.ends, self.me, self.number = ends, rng.getrandbits(62), 0
         self.leader = 0
 
     async def ask(self, what: str, key: str, value: str = "", version: int = 0) -> Any:
-        """The answer, however often it takes: the number makes repetitions harmless."""
+        """Retry a request until a leader replies. The sequence number makes retries safe."""
         self.number += 1
         request = msgpack.packb([self.me, self.number, what, key, value, version])
         while True:
@@ -46,7 +46,7 @@ class Clerk:
 
 
 class StringsClerk(Clerk):
-    """2024: a value is a string, "" at first."""
+    """The clerk of the 2024 labs, where a value is a string that defaults to ""."""
 
     async def get(self, key: str) -> str:
         value: str = (await self.ask("get", key))[0]
@@ -60,7 +60,9 @@ class StringsClerk(Clerk):
 
 
 class VersionedClerk(Clerk):
-    """2025: a value has a version, counted from 1. A put says which one it replaces."""
+    """The clerk of the 2025 labs, where versions start at 1 and a put names the expected
+    version.
+    """
 
     async def get(self, key: str) -> tuple[str, int, str]:
         value, version = await self.ask("get", key)
@@ -72,10 +74,10 @@ class VersionedClerk(Clerk):
 
 
 class CompactKv:
-    """One server.
+    """A key/value server.
 
-    `data` maps a key to its value and version, `last` a clerk to its last number and answer: both
-    are what the log has made of them, and both are in the snapshot.
+    `data` maps each key to its value and version. `last` maps each clerk to its last sequence
+    number and reply. Both are derived from the log and included in snapshots.
     """
 
     clerks: ClassVar = {"2024": StringsClerk, "2025": VersionedClerk}
@@ -84,7 +86,7 @@ class CompactKv:
         self.persister, self.maxraftstate = persister, maxraftstate
         self.data: dict[str, list[Any]] = {}
         self.last: dict[int, list[Any]] = {}
-        self.waiting: dict[int, tuple[list[Any], asyncio.Future[Any]]] = {}  # by index
+        self.waiting: dict[int, tuple[list[Any], asyncio.Future[Any]]] = {}  # by log index
         if persister.snapshot:
             self.data, self.last = unpack(persister.snapshot)
         queue: asyncio.Queue[ApplyMsg] = asyncio.Queue(1)
@@ -101,10 +103,10 @@ class CompactKv:
     def kill(self) -> None:
         self.raft.kill()
 
-    # Asking
+    # Request handling
 
     async def answer(self, body: bytes) -> bytes:
-        """[answer], or nil: not the leader, or it is not known what became of the request."""
+        """Return `[reply]`, or nil if this server is not the leader or the outcome is unknown."""
         request = msgpack.unpackb(body)
         index, _, leads = self.raft.start(request)
         if not leads:
@@ -117,7 +119,7 @@ class CompactKv:
         except TimeoutError:
             return msgpack.packb(None)
 
-    # Applying
+    # State machine
 
     async def apply_all(self, queue: "asyncio.Queue[ApplyMsg]") -> None:
         while True:
@@ -129,15 +131,15 @@ class CompactKv:
             reply = self.apply(request)
             asked, outcome = self.waiting.pop(index, (None, None))
             if outcome is not None and not outcome.done():
-                # Another leader's entry may stand where ours should have been.
+                # Another leader may have committed a different entry at this index.
                 outcome.set_result([reply] if asked == request else None)
             if 0 < self.maxraftstate < len(self.persister.state):
                 self.raft.snapshot(index, msgpack.packb([self.data, self.last]))
 
     def apply(self, request: list[Any]) -> Any:
-        """Do what is new; of what is not, give the answer again."""
+        """Apply a request, or return the cached reply if it is a duplicate."""
         clerk, number, what, key, value, version = request
-        if what == "get":  # to read again harms nobody, and a value need not be remembered
+        if what == "get":  # Reads are safe to retry, so their replies are not cached.
             return self.data.get(key, ["", 0])
         if self.is_repeated(clerk, number):
             return self.last[clerk][1]

@@ -1,9 +1,9 @@
-"""A whole Raft for the raft lab's tests, written to docs/labs-interface.md and nothing else.
+"""A complete Raft implementation for the raft lab, based only on docs/labs-interface.md.
 
     python -m labs run raft --impl docs/examples/compact_raft.py:CompactRaft
 
-It follows Raft (extended), figures 2 and 13. State and log are one msgpack value that is saved
-whole before anything is said that depends on it.
+It follows figures 2 and 13 of the extended Raft paper. The persistent state and the log form one
+msgpack value, which is saved in full before any message that depends on it is sent.
 """
 
 import asyncio
@@ -22,7 +22,7 @@ FOLLOWER, CANDIDATE, LEADER = "follower", "candidate", "leader"
 
 
 class CompactRaft:
-    """One server. `log[0]` stands for the snapshot's last entry; indexes count from 1."""
+    """A Raft server. Log indexes start at 1, and `log[0]` represents the snapshot's last entry."""
 
     def __init__(self, peers: Any, me: int, persister: Any, apply_queue: Any, rng: Random) -> None:
         self.peers, self.me, self.persister, self.queue, self.rng = (
@@ -35,7 +35,7 @@ class CompactRaft:
         self.log: list[list[Any]] = [[0, None]]  # [term, command]
         if persister.state:
             self.term, self.vote, self.base, self.log = msgpack.unpackb(persister.state)
-        self.commit = self.applied = self.base  # the service has read the snapshot itself
+        self.commit = self.applied = self.base  # The service restores the snapshot itself.
         self.next: dict[int, int] = {}
         self.match: dict[int, int] = {}
         self.votes: dict[int, bool] = {}
@@ -46,14 +46,14 @@ class CompactRaft:
         self.begin(self.watch_the_clock())
         self.begin(self.apply_all())
 
-    # What the service calls
+    # Service interface
 
     def start(self, command: Any) -> tuple[int, int, bool]:
         if self.dead or self.role != LEADER:
             return -1, self.term, False
         self.log.append([self.term, command])
         self.save()
-        if not self.gathering:  # the commands of one loop turn share an append
+        if not self.gathering:  # Batch the commands of one event loop iteration.
             self.gathering = True
             self.loop.call_soon(self.send_gathered)
         return self.last, self.term, True
@@ -98,7 +98,7 @@ class CompactRaft:
         self.save(snapshot)
 
     def see_term(self, term: int) -> None:
-        """A higher term makes a follower of anybody, without a vote."""
+        """Step down to follower and clear the vote if `term` is newer than the current term."""
         if term > self.term:
             self.term, self.vote, self.role = term, -1, FOLLOWER
             self.save()
@@ -114,9 +114,9 @@ class CompactRaft:
     def ended(self, task: "asyncio.Task[None]") -> None:
         del self.tasks[task]
         if not task.cancelled():
-            task.result()  # a mistake of ours must be heard
+            task.result()  # Re-raise the task's exception so that bugs are reported.
 
-    # Time
+    # Election and heartbeat timers
 
     async def watch_the_clock(self) -> None:
         while True:
@@ -136,7 +136,7 @@ class CompactRaft:
         for peer in self.others:
             self.begin(self.ask_for_vote(peer))
 
-    # Votes (figure 2, RequestVote)
+    # Leader election (figure 2, RequestVote)
 
     async def ask_for_vote(self, peer: int) -> None:
         term = self.term
@@ -161,7 +161,7 @@ class CompactRaft:
             self.heard()
         return msgpack.packb([self.term, granted])
 
-    # Appends (figure 2, AppendEntries)
+    # Log replication (figure 2, AppendEntries)
 
     def send_gathered(self) -> None:
         self.gathering = False
@@ -180,7 +180,7 @@ class CompactRaft:
             await self.send_snapshot(peer)
             return
         entries = self.log[prev - self.base + 1 :]
-        self.next[peer] = self.last + 1  # each entry is sent once, unless it gets lost
+        self.next[peer] = self.last + 1  # Pipelining: an entry is resent only after a failure.
         request = [term, self.me, prev, self.term_at(prev), entries, self.commit]
         answer = await self.ask(peer, "Raft.Append", request)
         if self.role != LEADER or self.term != term:
@@ -189,7 +189,7 @@ class CompactRaft:
             self.next[peer] = self.match[peer] + 1
         elif answer[1]:
             self.acknowledged(peer, prev + len(entries))
-        else:  # never below what is known to be there: the answer may be an old one
+        else:  # The rejection may be stale, so never back up past the match index.
             self.next[peer] = max(self.match[peer] + 1, min(answer[2], prev))
 
     def on_append(self, body: bytes) -> bytes:
@@ -199,7 +199,7 @@ class CompactRaft:
             return msgpack.packb([self.term, False, 0])
         self.role = FOLLOWER
         self.heard()
-        if prev < self.base:  # what the snapshot holds is committed, so it is the same
+        if prev < self.base:  # Entries in the snapshot are committed, so they match the leader's.
             entries, prev = entries[self.base - prev :], self.base
         elif prev > self.last:
             return msgpack.packb([self.term, False, self.last + 1])
@@ -210,7 +210,7 @@ class CompactRaft:
             if index > self.last or self.term_at(index) != entry[0]:
                 self.log[index - self.base :] = entries[index - prev - 1 :]
                 self.save()
-                break  # an entry that is there already stays, with all behind it
+                break  # Truncate only on a conflict; matching entries must be kept.
         self.commit_to(min(commit, prev + len(entries)))
         return msgpack.packb([self.term, True, 0])
 
@@ -220,7 +220,7 @@ class CompactRaft:
         self.advance_commit()
 
     def advance_commit(self) -> None:
-        """What a majority has, if its last entry is of this term (section 5.4.2)."""
+        """Commit the highest entry on a majority if it is from the current term (section 5.4.2)."""
         agreed = sorted([*self.match.values(), self.last])[(len(self.peers) - 1) // 2]
         if agreed > self.commit and self.term_at(agreed) == self.term:
             self.commit_to(agreed)
@@ -230,7 +230,7 @@ class CompactRaft:
             self.commit = index
             self.news.set()
 
-    # Snapshots (figure 13, in one piece)
+    # Snapshots (figure 13, without chunking)
 
     async def send_snapshot(self, peer: int) -> None:
         term, base = self.term, self.base
@@ -246,7 +246,7 @@ class CompactRaft:
             return msgpack.packb([self.term])
         self.role = FOLLOWER
         self.heard()
-        if index > self.commit:  # an older one would take the service back
+        if index > self.commit:  # An older snapshot would roll the service back.
             if index >= self.last or self.term_at(index) != last_term:
                 self.log = [[last_term, None]]
                 self.base = index
@@ -256,10 +256,10 @@ class CompactRaft:
             self.commit_to(index)
         return msgpack.packb([self.term])
 
-    # Applying, and asking
+    # Apply loop and RPC helper
 
     async def apply_all(self) -> None:
-        """One message after the other, each when the service has taken the last."""
+        """Deliver snapshots and committed entries to the service in order, with backpressure."""
         while True:
             if self.applied < self.base:
                 self.applied = self.base
@@ -282,7 +282,7 @@ class CompactRaft:
                 await self.news.wait()
 
     async def ask(self, peer: int, method: str, request: list[Any]) -> list[Any] | None:
-        """None: no answer, which says nothing about what happened."""
+        """Send an RPC. Return None if no reply arrives; the peer may still have processed it."""
         answer = await self.peers[peer].call(method, msgpack.packb(request))
         if answer is None or self.dead:
             return None

@@ -1,11 +1,11 @@
-"""Django's cache in the store: shared by all servers, and there after a restart.
+"""A Django cache backend that is shared by all servers and survives restarts.
 
     CACHES = {"default": {"BACKEND": "django_cache.StoreCache",
                           "LOCATION": "127.0.0.1:7400,127.0.0.1:7410"}}
 
-Of many who `add` a key at once one succeeds. `incr` counts each call, and the key ends when it was
-to end. Values are pickled, as in Django's other backends: whoever may write to the store can run
-code in your servers.
+If several clients `add` the same key concurrently, exactly one succeeds. `incr` is atomic and
+preserves the key's TTL. Values are pickled, as in Django's other backends, so anyone with write
+access to the store can run code on your servers.
 """
 
 import pickle
@@ -24,7 +24,7 @@ _connecting = threading.Lock()
 
 
 class StoreCache(BaseCache):
-    """A backend of Django's cache framework. Django makes one for each thread."""
+    """A backend for Django's cache framework. Django creates one instance per thread."""
 
     def __init__(self, location: str, params: dict[str, Any]) -> None:
         super().__init__(params)
@@ -42,7 +42,7 @@ class StoreCache(BaseCache):
         return "cache/" + self.make_key(key, version=version)
 
     def _ttl(self, timeout: Any) -> float | None:
-        """Seconds to live; None: for ever. What is 0 or below has ended already."""
+        """Return the TTL in seconds, or None for no expiry. Zero or less means already expired."""
         return self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
@@ -90,7 +90,7 @@ class StoreCache(BaseCache):
         return done.numbers[0]
 
     def _if_there(self, name: str, write: Add | Delete) -> shardkv.Done | None:
-        """What came of a write; None: the key is absent, and stays so."""
+        """Apply a write if the key exists and return the result. Return None otherwise."""
         try:
             return self._kv.txn([Version(name)], [write])
         except shardkv.CheckFailed:
@@ -105,16 +105,16 @@ class StoreCache(BaseCache):
         return {names[name]: _loaded(value) for name, value in found.items() if value is not None}
 
     def clear(self) -> None:
-        """Delete what has this cache's KEY_PREFIX."""
+        """Delete all keys with this cache's KEY_PREFIX."""
         rows = self._kv.list(f"cache/{self.key_prefix}:")
         while some := [Delete(row.key) for row in islice(rows, 100)]:
             self._kv.batch(some)
 
 
 def _dumped(value: Any) -> bytes:
-    """A whole number as text, so that the store can add to it; all else pickled."""
+    """Encode an integer as text, so that the store can increment it. Pickle any other value."""
     return b"%d" % value if type(value) is int else b"=" + pickle.dumps(value)
 
 
 def _loaded(value: bytes) -> Any:
-    return pickle.loads(value[1:]) if value.startswith(b"=") else int(value)  # noqa: S301 - as above
+    return pickle.loads(value[1:]) if value.startswith(b"=") else int(value)  # noqa: S301 - trusted data

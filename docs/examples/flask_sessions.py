@@ -1,11 +1,12 @@
-"""Flask keeps its sessions in the store: whichever server is asked next knows them, and they end.
+"""Server-side Flask sessions that are shared by all servers and expire automatically.
 
     app = Flask(__name__)
     app.session_interface = StoredSessions(shardkv.connect("127.0.0.1:7400,127.0.0.1:7410"))
 
-All else is as Flask has it: `session["user"] = "Ada"`, `session.clear()`, and its settings, such as
-`PERMANENT_SESSION_LIFETIME`. The browser gets a random name, and no contents. Of two requests that
-change one session at once the later one counts; who has logged out stays so.
+Flask's session API and settings work as usual, including `session["user"] = "Ada"`,
+`session.clear()` and `PERMANENT_SESSION_LIFETIME`. The cookie holds only a random session ID. If
+two requests modify a session concurrently, the last write wins, but a write never restores a
+session that was logged out.
 """
 
 import re
@@ -21,15 +22,15 @@ from shardkv import Put, Version
 
 
 class StoredSession(SecureCookieSession):
-    """A session, and the name by which the browser asks for it; "" until it is stored."""
+    """A session. `name` is the session ID in the cookie, or "" until the session is stored."""
 
     name = ""
 
 
 class StoredSessions(SessionInterface):
-    """Give it to `app.session_interface`."""
+    """A session interface backed by shardkv. Assign an instance to `app.session_interface`."""
 
-    serializer = TaggedJSONSerializer()  # as for Flask's cookies; it runs nothing that it reads
+    serializer = TaggedJSONSerializer()  # Flask's cookie serializer; it never executes its input.
 
     def __init__(self, kv: shardkv.Store, prefix: str = "session/") -> None:
         self.kv, self.prefix = kv, prefix
@@ -38,7 +39,7 @@ class StoredSessions(SessionInterface):
         name = request.cookies.get(self.get_cookie_name(app), "")
         found = self.kv.get(self.prefix + name) if re.fullmatch(r"[\w-]{43}", name) else None
         if found is None:
-            return StoredSession()  # under a new name: nobody is given one that others chose
+            return StoredSession()  # Discard an unknown ID to prevent session fixation.
         session = StoredSession(self.serializer.loads(found.decode()))
         session.name = name
         return session
@@ -67,7 +68,7 @@ class StoredSessions(SessionInterface):
         )
 
     def _store(self, app: Flask, session: StoredSession) -> bool:
-        """Whether the session is there. One that was ended meanwhile stays ended."""
+        """Save or renew the session. Return False if it has expired or been deleted meanwhile."""
         ttl = app.permanent_session_lifetime.total_seconds()
         if session.name and not session.modified:
             return self.kv.expire(self.prefix + session.name, ttl)

@@ -1,8 +1,8 @@
-"""A Raft that is wrong on purpose: after a restart it has forgotten whom it gave its vote.
+"""A deliberately broken Raft that forgets its vote when it restarts.
 
     python -m labs run 3C persist3 --impl docs/examples/forgetful_raft.py:ForgetfulRaft
 
-So a server can vote for two candidates in one term, and both win: a split brain.
+A server can then vote for two candidates in the same term, and both can win (split brain).
 """
 
 import msgpack
@@ -10,7 +10,7 @@ from compact_raft import CompactRaft
 
 
 class ForgetfulRaft(CompactRaft):
-    """As `CompactRaft`, but what it saves says that it has voted for nobody."""
+    """A `CompactRaft` that does not persist its vote."""
 
     def save(self, snapshot: bytes | None = None) -> None:
         state = [self.term, -1, self.base, self.log]

@@ -1,15 +1,15 @@
-"""A Raft that is wrong on purpose: its leader commits what it alone has.
+"""A deliberately broken Raft whose leader commits entries before replicating them.
 
     python -m labs run 3B --impl docs/examples/hasty_raft.py:HastyRaft
 
-The tests say so: a leader that was cut off commits what the others will never hear of.
+The tests fail because a partitioned leader commits entries that the other servers never receive.
 """
 
 from compact_raft import CompactRaft
 
 
 class HastyRaft(CompactRaft):
-    """As `CompactRaft`, without waiting for a majority."""
+    """A `CompactRaft` that commits without waiting for a majority."""
 
     def save(self, snapshot: bytes | None = None) -> None:
         super().save(snapshot)

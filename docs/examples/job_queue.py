@@ -1,12 +1,13 @@
-"""A job queue: workers that die lose no job, and none is done twice.
+"""A job queue that commits each job's result exactly once, even if workers crash.
 
     shardkv put jobs/todo/1 'write me in capitals'
     python docs/examples/job_queue.py 127.0.0.1:7400        # a worker; start as many as you like
     shardkv list jobs/done/ --values
 
-A job is a key. Whoever works on one holds a lock of its name. That ends when the worker does, and
-then the next one takes the job. One step writes the result and deletes the job, and it is done only
-if the lock is still held: so a worker that was away for too long changes nothing any more.
+Each job is a key. A worker holds a lock with the job's name while it processes the job. If the
+worker crashes, the lock expires and another worker takes over. One atomic batch writes the result
+and deletes the job. The batch is fenced by the lock, so a worker that stalled and lost the lock
+cannot change anything.
 """
 
 import sys
@@ -19,16 +20,16 @@ TODO, DONE = "jobs/todo/", "jobs/done/"
 
 
 def work(kv: shardkv.Store, do: Callable[[bytes], bytes]) -> None:
-    """Do jobs, one after the other, for ever."""
+    """Process jobs one at a time, forever."""
     with kv.watch(TODO) as changes:
         while True:
             for job in kv.list(TODO):
                 take(kv, job.key.decode(), do)
-            changes.next(timeout=5)  # a job has come; or perhaps somebody died who was at one
+            changes.next(timeout=5)  # Wait for a new job, or rescan in case a worker crashed.
 
 
 def take(kv: shardkv.Store, job: str, do: Callable[[bytes], bytes]) -> None:
-    """Do one job, unless somebody else is at it, or has done it."""
+    """Process a job, unless another worker has locked or completed it."""
     try:
         with kv.lock(job, wait=0, ttl=5) as held:
             asked = kv.get(job)

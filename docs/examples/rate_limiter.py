@@ -1,10 +1,11 @@
-"""A limit on requests that all servers keep together: here in Flask, elsewhere by `wait` alone.
+"""A fixed-window rate limiter that is shared by all servers.
 
     limiter = Limiter(shardkv.connect("127.0.0.1:7400,127.0.0.1:7410"), requests=100, seconds=60)
     app.before_request(limiter.check)
 
-The requests of each minute are counted under a key of their own, which ends by itself. So nobody is
-locked out for longer than the rest of a minute, and nothing is left to clean up.
+`check` is a Flask hook; with other frameworks, call `wait` directly. Each window has its own
+counter key with a TTL, so a client is blocked for at most the rest of the window, and old counters
+need no cleanup.
 """
 
 import time
@@ -16,7 +17,7 @@ import shardkv
 
 
 class Limiter:
-    """At most `requests` of one client in each span of `seconds`."""
+    """A limit of `requests` requests per client in each window of `seconds` seconds."""
 
     def __init__(
         self,
@@ -29,13 +30,13 @@ class Limiter:
         self.kv, self.requests, self.seconds, self._clock = kv, requests, seconds, clock
 
     def wait(self, who: str) -> int:
-        """Count a request; how many seconds its sender has to wait. 0: it may come in."""
+        """Count a request and return the seconds that the client must wait, or 0 if allowed."""
         span, passed = divmod(int(self._clock()), self.seconds)
         count = self.kv.add(f"requests/{who}/{span}", 1, ttl=2 * self.seconds)
         return 0 if count <= self.requests else self.seconds - passed
 
     def check(self) -> Response | None:
-        """Answer 429 to who asks too often."""
+        """Return a 429 response if the client has exceeded the limit, or None otherwise."""
         seconds = self.wait(request.remote_addr or "")
         if seconds == 0:
             return None

@@ -1,9 +1,9 @@
-"""The beginning of a Raft of your own: everything but Raft. docs/labs.md goes on from here.
+"""A skeleton for your own Raft implementation. See docs/labs.md for the next steps.
 
     python -m labs run 3A --impl my_raft.py:MyRaft
 
-What is here: a server that wakes up, sends, answers, saves and applies. What is missing says `3A`,
-`3B`, `3C` or `3D`; figure 2 of the Raft paper has the rules.
+The skeleton provides the timer loop, the RPC plumbing and the apply loop. Comments marked `3A`,
+`3B`, `3C` or `3D` show what you need to add. Figure 2 of the Raft paper specifies the rules.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ TICK_SECONDS = 0.02
 
 
 class MyRaft:
-    """One server. It knows its peers by number, and is `me`."""
+    """A Raft server. Servers are identified by their index in `peers`; this one is `me`."""
 
     def __init__(self, peers: Any, me: int, persister: Any, apply_queue: Any, rng: Random) -> None:
         self.peers, self.me, self.persister, self.queue, self.rng = (
@@ -29,75 +29,75 @@ class MyRaft:
         self.term, self.leads = 0, False
         self.commit = self.applied = 0
         self.log: list[tuple[int, Any]] = [(0, None)]  # (term, command); index 0 is never used
-        # 3C: if persister.state is not empty, go on from it.
+        # 3C: if persister.state is not empty, restore the persistent state from it.
         self.tasks: set[asyncio.Task[None]] = set()
         self.begin(self.watch_the_clock())
         self.begin(self.apply())
 
-    # What the tests call. None of it may wait.
+    # Methods that the tests call. They must not block.
 
     def start(self, command: Any) -> tuple[int, int, bool]:
-        """Take a command, if this server leads: its index, the term, and whether it leads."""
-        # 3B: append it to the log, and let the others have it.
+        """Propose a command. Return its log index, the term, and whether this is the leader."""
+        # 3B: on the leader, append the command to the log and replicate it.
         return -1, self.term, False
 
     def get_state(self) -> tuple[int, bool]:
         return self.term, self.leads
 
     def snapshot(self, index: int, snapshot: bytes) -> None:
-        """The service has everything up to `index` in `snapshot`."""
-        # 3D: cut the log there, and save both.
+        """Compact the log. `snapshot` holds the service's state up to and including `index`."""
+        # 3D: discard the log through `index`, and persist the state with the snapshot.
 
     def kill(self) -> None:
         for task in self.tasks:
             task.cancel()
 
-    # What the peers call: bytes in, bytes out.
+    # RPC handlers. Requests and replies are bytes.
 
     @property
     def handlers(self) -> dict[str, Any]:
         return {"vote": self.on_vote, "append": self.on_append}
 
     def on_vote(self, body: bytes) -> bytes:
-        """Figure 2, RequestVote: what the receiver does."""
+        """Handle a RequestVote RPC (figure 2)."""
         question = json.loads(body)
         granted = False  # 3A
         return json.dumps({"term": self.term, "granted": granted, "to": question["me"]}).encode()
 
     def on_append(self, body: bytes) -> bytes:
-        """Figure 2, AppendEntries: what the receiver does."""
-        success = False  # 3A: a heartbeat keeps this server from asking for votes. 3B: entries.
+        """Handle an AppendEntries RPC (figure 2)."""
+        success = False  # 3A: reset the election timer. 3B: append the entries.
         return json.dumps({"term": self.term, "success": success}).encode()
 
-    # What this server does by itself.
+    # Background tasks
 
     async def watch_the_clock(self) -> None:
-        """Time comes from the loop and chance from `rng`: so a seed repeats every run."""
+        """Run the timer. Use only the loop's clock and `rng`, so that a seed reproduces a run."""
         while True:
             await asyncio.sleep(TICK_SECONDS)
             self.tick(self.loop.time())
 
     def tick(self, now: float) -> None:
-        # 3A: who leads sends heartbeats, ten a second at most. Who has heard no leader for its
-        # time-out, which is drawn anew each time, asks for votes:
+        # 3A: the leader sends at most 10 heartbeats per second. Any other server starts an
+        # election when its election timeout expires. Pick a new random timeout each time.
         #     for peer in self.others:
         #         self.begin(self.ask_for_vote(peer))
         pass
 
     async def ask_for_vote(self, peer: int) -> None:
-        """One peer in one task: an answer may take seconds, and others must not wait for it."""
+        """Request one peer's vote. Use a task per peer, because a reply can take seconds."""
         asked_in = self.term
         answer = await self.call(peer, "vote", {"term": asked_in, "me": self.me})
         if answer is None:
-            return  # nothing is known: neither that it was heard, nor that it was not
-        # 3A: count it. Much may have happened since: is this still the term of the question?
+            return  # The peer may or may not have received the request.
+        # 3A: count the vote, but first check that the term has not changed since the request.
 
     async def call(self, peer: int, method: str, question: dict[str, Any]) -> Any:
         answer = await self.peers[peer].call(method, json.dumps(question).encode())
         return None if answer is None else json.loads(answer)
 
     async def apply(self) -> None:
-        """Give the service what is committed, in order, each once."""
+        """Deliver each committed entry to the service once, in log order."""
         while True:
             while self.applied < self.commit:
                 self.applied += 1
@@ -108,7 +108,7 @@ class MyRaft:
             await asyncio.sleep(TICK_SECONDS)
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
-        """Keep a task, or Python may drop it while it waits."""
+        """Start a task and keep a reference, so that it is not garbage collected while it waits."""
         task = self.loop.create_task(work)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)

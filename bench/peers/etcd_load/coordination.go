@@ -12,21 +12,21 @@ import (
 	"go.etcd.io/etcd/clientv3/concurrency"
 )
 
-// Transactions, locks and watches, as bench/transactions.py, locks.py and watches.py ask for them.
+// Workloads for bench/transactions.py, bench/locks.py and bench/watches.py.
 
 const (
 	lockTTL  = 15                    // seconds
-	heldFor  = 50 * time.Millisecond // until the others wait for the lock
+	heldFor  = 50 * time.Millisecond // long enough for the other clients to queue
 	listened = 500 * time.Millisecond
 )
 
-// newTransaction gives transactions of one client: two keys are compared, and both are put.
+// newTransaction returns a function that checks that two random keys exist and writes both.
 func newTransaction(
 	client *clientv3.Client, keyOf func(int) string, keys int, value string, chance *mathrand.Rand,
 ) func() error {
 	return func() error {
 		one, two := keyOf(chance.Intn(keys)), keyOf(chance.Intn(keys))
-		for one == two { // etcd refuses to put a key twice
+		for one == two { // etcd rejects duplicate keys in a transaction
 			two = keyOf(chance.Intn(keys))
 		}
 		answer, err := client.Txn(context.Background()).If(
@@ -34,14 +34,15 @@ func newTransaction(
 			clientv3.Compare(clientv3.CreateRevision(two), ">", 0),
 		).Then(clientv3.OpPut(one, value), clientv3.OpPut(two, value)).Commit()
 		if err == nil && !answer.Succeeded {
-			err = fmt.Errorf("%s or %s is not there: -fill first", one, two)
+			err = fmt.Errorf("key %s or %s does not exist; run with -fill first", one, two)
 		}
 		return err
 	}
 }
 
-// newLocking locks and unlocks what nobody else wants. With a session for each lock it makes the
-// calls of `etcdctl lock`, and ends its lease, as every program should; else one session lasts.
+// newLocking returns a function that acquires and releases an uncontended lock. If sessionEach is
+// set, each call creates a session, as `etcdctl lock` does, and revokes its lease afterward.
+// Otherwise all calls share one session.
 func newLocking(client *clientv3.Client, sessionEach bool) func() error {
 	session := newSession(client)
 	return func() error {
@@ -70,11 +71,11 @@ func newSession(client *clientv3.Client) *concurrency.Session {
 	return session
 }
 
-// passOn lets clients with a connection each pass one lock on among them. It returns how long it
-// took from each call that unlocks to the next holder's having it.
+// passOn makes clients with separate connections compete for one lock. It returns the latencies
+// from each Unlock call until the next client holds the lock, in microseconds.
 func passOn(connect func() *clientv3.Client, clients int, seconds float64) []int64 {
 	var group sync.WaitGroup
-	var took []int64 // this and `released` belong to whoever holds the lock
+	var took []int64 // took and released are guarded by the etcd lock
 	var released time.Time
 	until := time.Now().Add(time.Duration(seconds * float64(time.Second)))
 	for number := 0; number < clients; number++ {
@@ -105,8 +106,9 @@ func passOn(connect func() *clientv3.Client, clients int, seconds float64) []int
 	return took
 }
 
-// watched returns how long changes took from the call of the put to each of the watchers, who share
-// the listeners. So many keys a second are put, each `share`-th of them a watched one.
+// watched returns the latencies from each Put call until each watcher receives the event, in
+// microseconds. The watchers share the clients in listeners. The writer sends rate puts per second,
+// and one in every share puts goes to a watched key.
 func watched(
 	writer *clientv3.Client, listeners []*clientv3.Client, watchers int, rate float64, share int,
 	seconds float64,
@@ -123,7 +125,7 @@ func watched(
 			changes := listeners[number%len(listeners)].Watch(
 				ctx, "watched/", clientv3.WithPrefix(), clientv3.WithCreatedNotify(),
 			)
-			<-changes // it has begun
+			<-changes // wait until the watch is created
 			ready.Done()
 			for some := range changes {
 				now := time.Now().UnixMicro()

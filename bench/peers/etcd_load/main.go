@@ -1,8 +1,8 @@
-// Command etcd_load asks an etcd cluster as fast as it can and prints what it took.
+// Command etcd_load generates load on an etcd cluster and prints the latencies as JSON.
 //
-// It is the peer's own client with nothing in its way: several connections, no work between two
-// operations, latencies kept in arrays that were made before. Built without any download against
-// Debian's golang-etcd-server-dev: GO111MODULE=off GOPATH=/usr/share/gocode go build.
+// It uses etcd's official client with minimal overhead: several connections, no work between
+// operations, and preallocated latency buffers. It builds offline against Debian's
+// golang-etcd-server-dev with `GO111MODULE=off GOPATH=/usr/share/gocode go build`.
 package main
 
 import (
@@ -25,23 +25,23 @@ type result struct {
 	Operations int     `json:"operations"`
 	Errors     int     `json:"errors"`
 	Seconds    float64 `json:"seconds"`
-	Began      float64 `json:"began"`       // seconds since 1970
-	CPUSeconds float64 `json:"cpu_seconds"` // of this program, while it measured
+	Began      float64 `json:"began"`       // Unix time in seconds
+	CPUSeconds float64 `json:"cpu_seconds"` // used by this process during the measurement
 	Took       []int64 `json:"took_us"`
 }
 
 func main() {
-	endpoints := flag.String("endpoints", "127.0.0.1:2379", "client addresses, by commas")
+	endpoints := flag.String("endpoints", "127.0.0.1:2379", "comma-separated client addresses")
 	clients := flag.Int("clients", 1, "operations in flight")
-	connections := flag.Int("connections", 8, "connections they share")
-	seconds := flag.Float64("seconds", 3, "how long to ask")
-	gets := flag.Float64("gets", 0, "the share of linearizable gets, from 0 to 1")
-	keys := flag.Int("keys", 10000, "how many keys there are")
-	size := flag.Int("size", 256, "bytes of a value")
-	fill := flag.Bool("fill", false, "put every key once, and ask nothing else")
-	what := flag.String("what", "", "instead: transactions, locks, sessions, passing or watches")
-	rate := flag.Float64("rate", 1000, "while clients watch: puts a second")
-	share := flag.Int("share", 100, "while clients watch: one put in so many is of a watched key")
+	connections := flag.Int("connections", 8, "number of connections shared by the clients")
+	seconds := flag.Float64("seconds", 3, "duration of the measurement in seconds")
+	gets := flag.Float64("gets", 0, "fraction of operations that are linearizable gets, from 0 to 1")
+	keys := flag.Int("keys", 10000, "number of keys")
+	size := flag.Int("size", 256, "value size in bytes")
+	fill := flag.Bool("fill", false, "write every key once and exit")
+	what := flag.String("what", "", "alternative workload: transactions, locks, sessions, passing or watches")
+	rate := flag.Float64("rate", 1000, "puts per second in the watches workload")
+	share := flag.Int("share", 100, "in the watches workload, send one put in `N` to a watched key")
 	flag.Parse()
 	keyOf := func(number int) string { return fmt.Sprintf("bench/%d", number) }
 
@@ -86,7 +86,7 @@ func main() {
 
 	took := make([][]int64, *clients)
 	errors := make([]int, *clients)
-	// Connect and ask once before the clock starts, as the clients of the other stores do.
+	// Warm up with one operation before timing starts, as the other stores' clients do.
 	var group, ready sync.WaitGroup
 	ready.Add(*clients)
 	start := make(chan struct{})
@@ -104,7 +104,7 @@ func main() {
 			case *what == "locks" || *what == "sessions":
 				next = newLocking(client, *what == "sessions")
 			case *what != "":
-				fail(fmt.Errorf("no load %q", *what))
+				fail(fmt.Errorf("unknown workload %q", *what))
 			default:
 				next = func() error {
 					key := keyOf(chance.Intn(*keys))
@@ -151,7 +151,7 @@ func main() {
 	tell(found)
 }
 
-// timed says how long it took, and what this program computed meanwhile.
+// timed runs work and returns its latencies, elapsed time and this process's CPU time.
 func timed(work func() []int64) result {
 	used, begun := cpuSeconds(), time.Now()
 	took := work()
