@@ -133,7 +133,7 @@ def files(found: Found) -> Section:
 
 
 def gateway(found: Found) -> Section:
-    yield "## Redis gateway\n"
+    yield "## Through the Redis gateway\n"
     yield (
         "The table shows the CPU time of one command through [`shardkv redis`](redis.md), with 50 "
         "connections and 256-byte values. The ratios compare the gateway and three nodes with the "

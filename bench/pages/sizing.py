@@ -94,7 +94,7 @@ def events(found: Found) -> Section:
 def growth(found: Found) -> Section:
     yield "## Large data sets\n"
     yield (
-        f"Two clusters alternately run a pipelined load with {found['about']['options']['clients']} "
+        f"Two clusters alternately run a pipelined load of {found['about']['options']['clients']} "
         "operations in flight; the idle one is paused. One stays at 10,000 keys and the other "
         "grows. Parentheses show the growing cluster's rate divided by the small one's. Compaction "
         "caused by the puts counts toward their time. Memory is that of the largest node; the "

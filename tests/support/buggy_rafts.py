@@ -89,7 +89,7 @@ WRONG: Final = (
     ),
     Wrong(
         "c01", "an old snapshot is installed",
-        "        if index > self.commit:  # an older one would take the service back\n",
+        "        if index > self.commit:  # An older snapshot would roll the service back.\n",
         "        if True:\n", "test_old_snapshots",
     ),
     Wrong(
