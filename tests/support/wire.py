@@ -34,9 +34,13 @@ def run(scenario: Coroutine[Any, Any, None], loop_factory: LoopFactory | None = 
         # Ours have ended by now; gRPC's own are told to and get a few turns to.
         await until(lambda: asyncio.all_tasks() == {asyncio.current_task()})
 
-    with asyncio.Runner(loop_factory=loop_factory) as runner:
-        runner.run(strict())
-        gc.collect()
+    gc.freeze()  # Collect only this scenario's objects; scanning pytest's heap would take longer.
+    try:
+        with asyncio.Runner(loop_factory=loop_factory) as runner:
+            runner.run(strict())
+            gc.collect()
+    finally:
+        gc.unfreeze()
     assert not unseen, unseen
 
 
