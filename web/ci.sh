@@ -41,13 +41,13 @@ built() {
     npx vite build --config picture.config.ts --outDir "$fresh" --logLevel warn && diff -r "$fresh" ../simulator/page/static
     same=$((same + $?))
     rm -rf "$fresh"
-    [ $same = 0 ] || echo 'shardkv/http/static or simulator/page/static is not what web/ gives: run `make web`, and commit it' >&2
+    [ $same = 0 ] || echo 'shardkv/http/static or simulator/page/static is out of date; run `make web` and commit the result' >&2
     return $same
 }
 
 size() {
     bytes=$(find ../shardkv/http/static -type f -exec gzip -c {} + | wc -c)
-    echo "$bytes bytes gzipped, at most 400000"
+    echo "$bytes bytes gzipped (limit: 400000)"
     [ "$bytes" -le 400000 ]
 }
 
@@ -65,7 +65,7 @@ root = Path("..").resolve()
 statics = root / "shardkv/http/static", root / "simulator/page/static"
 wanted = {p.relative_to(root).as_posix() for static in statics for p in static.rglob("*.*")}
 missing = wanted - set(ZipFile(wheel).namelist())
-sys.exit(f"not in the wheel: {sorted(missing)}" if missing or not wanted else None)
+sys.exit(f"missing from the wheel: {sorted(missing)}" if missing or not wanted else None)
 PYTHON
     status=$?
     rm -rf "$into"

@@ -39,7 +39,7 @@ export class Cluster {
     this.up = up
     let said = ''
     await new Promise<void>((ready, failed) => {
-      const late = setTimeout(() => failed(new Error(`not ready in time: ${said}`)), READY_MS)
+      const late = setTimeout(() => failed(new Error(`timed out waiting for the cluster: ${said}`)), READY_MS)
       up.stdout!.on('data', (piece: Buffer) => {
         said += piece.toString()
         for (const [, name, pid] of said.matchAll(/^(n\d+) client \S+ pid (\d+)$/gm)) this.pids.set(name!, Number(pid))
@@ -49,7 +49,7 @@ export class Cluster {
         }
       })
       up.stderr!.on('data', (piece: Buffer) => (said += piece.toString()))
-      up.on('exit', (status) => failed(new Error(`up ended with ${status}: ${said}`)))
+      up.on('exit', (status) => failed(new Error(`shardkv up exited with status ${status}: ${said}`)))
     })
   }
 

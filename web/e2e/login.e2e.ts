@@ -8,7 +8,7 @@ import { launched, opened, shot, sound, type Watched } from './browser'
 import { Cluster } from './cluster'
 
 const PASSWORD = 'correct horse battery'
-const WELL = '3 nodes and 2 groups are well'
+const WELL = '3 nodes and 2 groups are healthy'
 
 let cluster: Cluster
 let browser: Browser
@@ -24,10 +24,10 @@ afterAll(async () => {
 })
 
 const seen = (text: string | RegExp) => page.getByText(text).first().waitFor()
-const asked = () => seen('This cluster asks who you are.')
+const asked = () => seen('This cluster requires authentication.')
 
 async function logIn(name: string, secret: string): Promise<void> {
-  await page.getByLabel('Name', { exact: true }).fill(name)
+  await page.getByLabel('Username', { exact: true }).fill(name)
   await page.getByLabel('Password or token').fill(secret)
   await page.keyboard.press('Enter')
 }
@@ -76,7 +76,7 @@ it('opens the key browser at the prefixes of a limited user, who can download fi
   cluster.command(['user', 'add', 'shop', '--read', 'billing/', '--write', 'shop/', '--token', file])
   cluster.command(['files', 'put', '-', 'shop/list.txt'], 'tea')
   const shop = await opened(browser, `${cluster.page('n2')}#/keys`)
-  await shop.getByLabel('Name', { exact: true }).fill('shop')
+  await shop.getByLabel('Username', { exact: true }).fill('shop')
   await shop.getByLabel('Password or token').fill(readFileSync(file, 'utf8').trim())
   await shop.keyboard.press('Enter')
   await shop.getByRole('option', { name: /billing\/7/ }).waitFor()
@@ -89,7 +89,7 @@ it('opens the key browser at the prefixes of a limited user, who can download fi
   await sound(shop)
   await shot(shop, 'login-prefixes')
 
-  await shop.getByLabel('Begins with').fill('')
+  await shop.getByLabel('Key prefix').fill('')
   await shop.getByRole('button', { name: 'List', exact: true }).click()
   await shop.getByRole('option', { name: /billing\/7/ }).waitFor()
   expect(shop.complaints).toEqual([])
@@ -105,7 +105,7 @@ it('lets a user do what the rights say, until the user is removed', async () => 
   await page.getByRole('button', { name: 'Log out web' }).waitFor()
   await write('billing/8')
   await seen(/user web may not write 'billing\/8'/)
-  expect(await page.getByRole('button', { name: 'Send the same request again' }).count()).toBe(0)
+  expect(await page.getByRole('button', { name: 'Retry request' }).count()).toBe(0)
   await shot(page, 'login-refused')
   await page.getByLabel('Key', { exact: true }).fill('web/8')
   await page.getByRole('button', { name: 'Write' }).click()

@@ -53,8 +53,8 @@ describe('the overview', () => {
   })
 
   it('shows nodes, groups, leaders and shards', async () => {
-    await seen('3 nodes and 2 groups are well')
-    await seen('live, as n1 sees it')
+    await seen('3 nodes and 2 groups are healthy')
+    await seen('connected to n1')
     const groups = page.getByRole('table').nth(1)
     expect(await groups.getByRole('rowheader').allInnerTexts()).toEqual([
       expect.stringMatching(/^Controller/), expect.stringMatching(/^Group 1/), expect.stringMatching(/^Group 2/),
@@ -76,14 +76,14 @@ describe('the overview', () => {
     expect(dark).not.toBe(light)
     await shot(page, 'overview-dark')
     await sound(page)
-    await page.getByRole('button', { name: /^Colours/ }).click()
+    await page.getByRole('button', { name: /^Theme/ }).click()
     await page.getByRole('menuitemradio', { name: 'Light' }).click()
     await expect.poll(ground).toBe(light)
     await page.reload()
-    await seen('3 nodes and 2 groups are well')
+    await seen('3 nodes and 2 groups are healthy')
     expect(await ground()).toBe(light)
-    await page.getByRole('button', { name: /^Colours/ }).click()
-    await page.getByRole('menuitemradio', { name: 'As the system' }).click()
+    await page.getByRole('button', { name: /^Theme/ }).click()
+    await page.getByRole('menuitemradio', { name: 'System' }).click()
     await page.emulateMedia({ colorScheme: 'light' })
   })
 })
@@ -103,13 +103,13 @@ describe('keys', () => {
     await expect.poll(() => page.getByLabel('Value, as text').inputValue()).toBe('hello world!')
     await page.getByLabel('Value, as text').fill('bye')
     await page.getByRole('button', { name: 'Save' }).click()
-    await seen('Written: version 3.')
+    await seen('Saved: version 3.')
     expect(await (await fetch(`${cluster.page('n2')}kv/greeting`)).json()).toEqual({ key: 'greeting', value: 'bye', version: 3 })
     await sound(page)
     await shot(page, 'keys-light')
     await page.getByRole('button', { name: 'Delete…' }).click()
     await sound(page)
-    await page.getByRole('alertdialog').getByRole('button', { name: 'Delete it' }).click()
+    await page.getByRole('alertdialog').getByRole('button', { name: 'Delete key' }).click()
     await page.getByRole('option', { name: /greeting/ }).waitFor({ state: 'detached' })
     expect((await fetch(`${cluster.page('n3')}kv/greeting`)).status).toBe(404)
   })
@@ -121,21 +121,21 @@ describe('keys', () => {
     await page.getByLabel('Value, as text').fill('mine')
     await put('shared', 'theirs')
     await page.getByRole('button', { name: 'Save' }).click()
-    await seen(/somebody else was faster/)
+    await seen(/another client modified the key first/)
     expect(await (await fetch(`${cluster.page('n1')}kv/shared`)).json()).toMatchObject({ value: 'theirs' })
     // Both stand side by side, and nothing is lost.
-    await seen('Theirs, version 2')
-    expect(await page.getByLabel('Theirs, as text').inputValue()).toBe('theirs')
+    await seen('Current value, version 2')
+    expect(await page.getByLabel('Stored, as text').inputValue()).toBe('theirs')
     expect(await page.getByLabel('Value, as text').inputValue()).toBe('mine')
     await sound(page)
     await shot(page, 'keys-conflict')
-    await page.getByRole('button', { name: 'Save yours' }).click()
-    await seen('Written: version 3.')
+    await page.getByRole('button', { name: 'Save your value' }).click()
+    await seen('Saved: version 3.')
     expect(await (await fetch(`${cluster.page('n1')}kv/shared`)).json()).toMatchObject({ value: 'mine' })
     await page.getByLabel('Value, as text').fill('mine again')
     await put('shared', 'theirs')
     await page.getByRole('button', { name: 'Save' }).click()
-    await page.getByRole('button', { name: 'Take theirs' }).click()
+    await page.getByRole('button', { name: 'Use current value' }).click()
     expect(await page.getByLabel('Value, as text').inputValue()).toBe('theirs')
   })
 
@@ -157,19 +157,19 @@ describe('keys', () => {
     for (const leave of [
       () => page.getByRole('option', { name: /second/ }).click(),
       () => page.getByRole('button', { name: 'New key…' }).click(),
-      () => page.getByRole('button', { name: 'Read again' }).click(),
+      () => page.getByRole('button', { name: 'Reload' }).click(),
       () => view('Events'),
       () => page.goBack(),
     ]) {
       await leave()
-      await question.getByText('Your changes are not saved').waitFor()
+      await question.getByText('You have unsaved changes').waitFor()
       await keep.click()
       await question.waitFor({ state: 'detached' })
       expect([await value.inputValue(), page.url()]).toEqual(['edited', expect.stringMatching(/#\/keys\/first$/)])
     }
     await page.getByRole('option', { name: /second/ }).click()
     await sound(page)
-    await question.getByRole('button', { name: 'Drop them' }).click()
+    await question.getByRole('button', { name: 'Discard changes' }).click()
     await expect.poll(() => value.inputValue()).toBe('two')
     await page.reload()
     await expect.poll(() => value.inputValue()).toBe('two')
@@ -181,10 +181,10 @@ describe('keys', () => {
     await page.getByRole('option', { name: /windows/ }).click()
     const value = page.getByLabel('Value, as text')
     await expect.poll(() => value.inputValue()).toBe('one\ntwo\n')
-    await seen(/end with CRLF/)
+    await seen(/has CRLF line endings/)
     await value.fill('one\ntwo\nthree\n')
     await page.getByRole('button', { name: 'Save' }).click()
-    await seen(/Written: version \d+/)
+    await seen(/Saved: version \d+/)
     expect(await (await fetch(`${cluster.page('n1')}kv/windows`)).json()).toMatchObject({ value: 'one\r\ntwo\r\nthree\r\n' })
   })
 
@@ -192,7 +192,7 @@ describe('keys', () => {
     const raw = Uint8Array.from([0, 255, 13, 10, 128])
     const answer = await fetch(`${cluster.page('n1')}kv/bin%00%ff`, { method: 'PUT', headers: OCTETS, body: raw })
     expect(answer.status).toBe(204)
-    await page.getByLabel('Begins with').fill('bin\\x00')
+    await page.getByLabel('Key prefix').fill('bin\\x00')
     await page.getByRole('button', { name: 'List' }).click()
     await page.getByRole('option', { name: /^bin\\x00\\xff/ }).click()
     await expect.poll(() => page.getByLabel('Value, as base64').inputValue()).toBe('AP8NCoA=')
@@ -201,15 +201,15 @@ describe('keys', () => {
     await shot(page, 'keys-binary')
     await page.getByLabel('Value, as base64').fill('AP8NCoAB')
     await page.getByRole('button', { name: 'Save' }).click()
-    await seen(/Written: version \d+/)
+    await seen(/Saved: version \d+/)
     const back = await fetch(`${cluster.page('n2')}kv/bin%00%ff`, { headers: { accept: 'application/octet-stream' } })
     expect([...new Uint8Array(await back.arrayBuffer())]).toEqual([0, 255, 13, 10, 128, 1])
   })
 
   it('are shown as they change', async () => {
-    await page.getByLabel('Begins with').fill('live/')
+    await page.getByLabel('Key prefix').fill('live/')
     await page.getByRole('button', { name: 'List' }).click()
-    await seen('No such key')
+    await seen('No matching keys')
     await put('live/a', 'one')
     await page.getByRole('option', { name: /live\/a/ }).click()
     await expect.poll(() => page.getByLabel('Value, as text').inputValue()).toBe('one')
@@ -217,11 +217,11 @@ describe('keys', () => {
     await expect.poll(() => page.getByLabel('Value, as text').inputValue()).toBe('two')
     await page.getByLabel('Value, as text').fill('mine')
     await put('live/a', 'three')
-    await seen('It has changed since you read it. Saving shows you both.')
+    await seen('The key has changed since you opened it. Save to compare the two values.')
     expect(await page.getByLabel('Value, as text').inputValue()).toBe('mine')
     await sound(page)
     await page.getByRole('button', { name: 'Save' }).click()
-    await page.getByRole('button', { name: 'Take theirs' }).click()
+    await page.getByRole('button', { name: 'Use current value' }).click()
     await expect.poll(() => page.getByLabel('Value, as text').inputValue()).toBe('three')
     await fetch(`${cluster.page('n2')}kv/live%2Fa`, { method: 'DELETE' })
     await page.getByRole('option', { name: /live\/a/ }).waitFor({ state: 'detached' })
@@ -229,7 +229,7 @@ describe('keys', () => {
 
   it('come in pages', async () => {
     await Promise.all(Array.from({ length: 60 }, (_, n) => put(`page/${String(n).padStart(2, '0')}`, `${n}`)))
-    await page.getByLabel('Begins with').fill('page/')
+    await page.getByLabel('Key prefix').fill('page/')
     await page.getByRole('button', { name: 'List' }).click()
     await seen('Page 1, 50 keys')
     await page.getByRole('button', { name: 'Next' }).click()
@@ -261,7 +261,7 @@ describe('a key with a TTL', () => {
     await expect.poll(shownTtl, { timeout: PATIENCE_MS }).toMatch(/^(59 min|1 h)/)
     await page.getByLabel('Value, as text').fill('two')
     await press('Save')
-    await seen(/Written: version/)
+    await seen(/Saved: version/)
     expect(await ttlOf('session')).toBeGreaterThan(3400)
     await page.getByLabel('Append').fill('!')
     await press('Append')
@@ -270,7 +270,7 @@ describe('a key with a TTL', () => {
     await sound(page)
     await shot(page, 'keys-ttl')
     await create('session', 'three', '')
-    await page.getByText('Only if the key is absent').click()
+    await page.getByText('Only if the key does not exist').click()
     await press('Write')
     await page.getByRole('heading', { name: 'session' }).waitFor()
     expect(await ttlOf('session')).toBeGreaterThan(3400)
@@ -298,15 +298,15 @@ describe('a key with a TTL', () => {
 
   it('is not recreated without a TTL after it disappears during an edit', async () => {
     await page.getByLabel('Value, as text').fill('five')
-    await page.getByText(/^Only if it is still at version/).click()
+    await page.getByText(/^Only if the key is still at version/).click()
     await fetch(`${cluster.page('n2')}kv/session`, { method: 'DELETE' })
     await press('Save')
-    await seen('Not done: the key has expired or was deleted.')
+    await seen('Not applied: the key has expired or was deleted.')
     expect((await fetch(`${cluster.page('n2')}kv/session`)).status).toBe(404)
     await sound(page)
     await shot(page, 'keys-expired')
-    await press('Save yours')
-    await seen(/Written: version/)
+    await press('Save your value')
+    await seen(/Saved: version/)
     expect(await ttlOf('session')).toBeGreaterThan(1600)
   })
 })
@@ -316,7 +316,7 @@ describe('a key that holds a file', () => {
     const content = Buffer.alloc(1_500_000, 'report ')
     const url = `${cluster.page('n1')}files/reports/may.txt`
     expect((await fetch(url, { method: 'PUT', body: content })).status).toBe(200)
-    await page.getByLabel('Begins with').fill('reports/')
+    await page.getByLabel('Key prefix').fill('reports/')
     await page.getByRole('button', { name: 'List' }).click()
     await page.getByRole('option', { name: /may.txt/ }).click()
     await seen('1.4 MiB')
@@ -326,8 +326,8 @@ describe('a key that holds a file', () => {
     await sound(page)
     await shot(page, 'keys-file')
     await page.getByRole('button', { name: 'Delete…' }).click()
-    await page.getByRole('button', { name: 'Delete it' }).click()
-    await seen('No such key')
+    await page.getByRole('button', { name: 'Delete key' }).click()
+    await seen('No matching keys')
     expect((await fetch(url)).status).toBe(404)
   })
 })
@@ -336,7 +336,7 @@ describe('the charts', () => {
   it('begin before the page was opened', async () => {
     const later = await opened(browser, cluster.page('n3'))
     // Nobody writes now, and this page has seen nothing else.
-    await later.getByText(/Writes: 0 now, [1-9][0-9.,]* at most/).waitFor({ state: 'attached' })
+    await later.getByText(/Writes: 0 now, peak [1-9][0-9.,]*/).waitFor({ state: 'attached' })
     await shot(later, 'charts')
     await later.context().close()
   })
@@ -347,7 +347,7 @@ describe('an operator', () => {
     // All in one shard, by their tag: enough that the copy is seen.
     for (let n = 0; n < 40; n++) await put(`{weight}/${n}`, new Uint8Array(100_000).fill(n))
     await view('Keys')
-    await page.getByLabel('Begins with').fill('{weight}/')
+    await page.getByLabel('Key prefix').fill('{weight}/')
     await page.getByRole('button', { name: 'List' }).click()
     await page.getByRole('option', { name: /^\{weight\}\/0\b/ }).click()
     const placed = await page.locator('.facts').innerText()
@@ -361,8 +361,8 @@ describe('an operator', () => {
     await page.getByRole('option', { name: new RegExp(`^Shard ${shard},`), selected: true }).waitFor()
     await page.getByRole('button', { name: `Move shard ${shard}…` }).click()
     const dialog = page.getByRole('dialog')
-    await dialog.getByText(`Group ${from} serves it now`).waitFor()
-    await dialog.getByText('Configuration 1 becomes 2.').waitFor()
+    await dialog.getByText(`Group ${from} currently serves the shard`).waitFor()
+    await dialog.getByText('The configuration changes from 1 to 2.').waitFor()
     await sound(page)
     await shot(page, 'move-dialog')
     await page.evaluate(() => {
@@ -378,8 +378,8 @@ describe('an operator', () => {
     await shot(page, 'move-under-way')
     await page.locator('.past').getByText(`Shard ${shard}`).waitFor()
     const steps = await page.evaluate(() => (window as unknown as { steps: string[] }).steps)
-    expect(steps).toContain('Rows')
-    const order = ['Assigned', 'Rows', 'Changes', 'Frozen', 'Served']
+    expect(steps).toContain('Copying')
+    const order = ['Assigned', 'Copying', 'Catch-up', 'Frozen', 'Serving']
     expect(steps).toEqual(order.filter((step) => steps.includes(step)))
     await page.getByRole('option', { name: `Shard ${shard}, group ${to}` }).waitFor()
     await view('Events')
@@ -393,9 +393,9 @@ describe('an operator', () => {
     const leader: string = now.groups.find((group: { gid: number }) => group.gid === 1).leader
     const next = NODES.find((name) => name !== leader)!
     await page.reload()
-    await seen('live, as n1 sees it')
+    await seen('connected to n1')
     await page.keyboard.press('Tab')
-    expect(await page.evaluate(() => document.activeElement?.textContent)).toBe('Skip to the content')
+    expect(await page.evaluate(() => document.activeElement?.textContent)).toBe('Skip to content')
     const focused = () => page.evaluate(() => document.activeElement?.getAttribute('aria-label') ?? document.activeElement?.textContent)
     for (let tabs = 0; tabs < 30 && (await focused()) !== 'Actions on Group 1'; tabs++) await page.keyboard.press('Tab')
     expect(await focused()).toBe('Actions on Group 1')
@@ -406,8 +406,8 @@ describe('an operator', () => {
     const dialog = page.getByRole('dialog')
     await dialog.waitFor()
     await dialog.getByLabel('To node').selectOption(next)
-    await dialog.getByText(`${leader} leads group 1 now; it hands over to ${next}.`).waitFor()
-    for (let tabs = 0; tabs < 8 && (await focused()) !== `Let ${next} lead`; tabs++) await page.keyboard.press('Tab')
+    await dialog.getByText(`Leadership of group 1 moves from ${leader} to ${next}.`).waitFor()
+    for (let tabs = 0; tabs < 8 && (await focused()) !== `Transfer to ${next}`; tabs++) await page.keyboard.press('Tab')
     await page.keyboard.press('Enter')
     await dialog.waitFor({ state: 'detached' })
     await until(({ groups }) => groups.some((group) => group.gid === 1 && group.leader === next))
@@ -418,33 +418,33 @@ describe('an operator', () => {
   it('lets a group leave, and join again', async () => {
     const owned = (gid: number) => ({ shards }: Looked) => shards.filter(({ owner, phase }) => owner === gid && phase === 'serving').length
     await page.getByRole('button', { name: 'Actions on Group 2' }).click()
-    await page.getByRole('menuitem', { name: 'Let it leave…' }).click()
+    await page.getByRole('menuitem', { name: 'Remove from configuration…' }).click()
     const dialog = page.getByRole('dialog')
-    await dialog.getByText(/go to group 1/).waitFor()
-    await dialog.getByRole('button', { name: 'Let group 2 leave' }).click()
+    await dialog.getByText(/move to group 1/).waitFor()
+    await dialog.getByRole('button', { name: 'Remove group 2' }).click()
     await dialog.waitFor({ state: 'detached' })
     await until((now) => owned(1)(now) === 16)
     await page.getByRole('row', { name: /^Group 2 .* 0 / }).waitFor()
     await page.getByRole('button', { name: 'Actions on Group 2' }).click()
-    await page.getByRole('menuitem', { name: 'Let it join again…' }).click()
-    await dialog.getByText('Group 2 is there already, and takes part again.').waitFor()
-    await dialog.getByRole('button', { name: 'Let group 2 join' }).click()
+    await page.getByRole('menuitem', { name: 'Add to configuration…' }).click()
+    await dialog.getByText('Group 2 already exists and rejoins the configuration.').waitFor()
+    await dialog.getByRole('button', { name: 'Add group 2' }).click()
     await dialog.waitFor({ state: 'detached' })
     await until((now) => owned(1)(now) === 8 && owned(2)(now) === 8)
   })
 
   it('is told why an action is refused', async () => {
     await page.getByRole('button', { name: 'Actions', exact: true }).click()
-    await page.getByRole('menuitem', { name: 'Let a group leave…' }).click()
+    await page.getByRole('menuitem', { name: 'Remove a group…' }).click()
     await page.route('**/cluster/leave', (route) =>
       route.fulfill({
         status: 409,
         contentType: 'application/problem+json',
-        body: JSON.stringify({ type: '/problems/configuration-changed', title: 'Conflict', status: 409, detail: 'it is 7 now' }),
+        body: JSON.stringify({ type: '/problems/configuration-changed', title: 'Conflict', status: 409, detail: 'the configuration is now 7' }),
       }),
     )
-    await page.getByRole('button', { name: 'Let group 1 leave' }).click()
-    await page.getByRole('alert').getByText('Not done: it is 7 now').waitFor()
+    await page.getByRole('button', { name: 'Remove group 1' }).click()
+    await page.getByRole('alert').getByText('Not applied: the configuration is now 7').waitFor()
     await sound(page)
     await page.keyboard.press('Escape')
     await page.getByRole('dialog').waitFor({ state: 'detached' })
@@ -457,7 +457,7 @@ describe('on a phone', () => {
     const phone = await opened(browser, cluster.page('n2'), {
       viewport: { width: 360, height: 740 }, colorScheme, hasTouch: true, isMobile: true, reducedMotion: 'reduce',
     })
-    await seen('live, as n2 sees it', phone)
+    await seen('connected to n2', phone)
     for (const name of ['Overview', 'Shards', 'Keys', 'Events']) {
       await view(name, phone)
       await phone.getByRole('heading', { name, level: 1 }).waitFor({ state: 'attached' })
@@ -471,8 +471,8 @@ describe('on a phone', () => {
     await sound(phone)
     await shot(phone, `phone-key-${colorScheme}`)
     await phone.getByRole('button', { name: 'Actions', exact: true }).tap()
-    await phone.getByRole('menuitem', { name: 'Let a group join…' }).tap()
-    await phone.getByRole('dialog').getByText('Group 3 is born on n1; n2 and n3 follow as voters.').waitFor()
+    await phone.getByRole('menuitem', { name: 'Add a group…' }).tap()
+    await phone.getByRole('dialog').getByText('Group 3 is bootstrapped on n1; n2 and n3 are then added as voters.').waitFor()
     await sound(phone)
     await shot(phone, `phone-join-${colorScheme}`)
     expect(phone.complaints).toEqual([])
@@ -481,7 +481,7 @@ describe('on a phone', () => {
 
   it('and on a tablet', async () => {
     const tablet = await opened(browser, cluster.page('n3'), { viewport: { width: 768, height: 1024 } })
-    await seen('live, as n3 sees it', tablet)
+    await seen('connected to n3', tablet)
     await sound(tablet)
     await shot(tablet, 'tablet-overview')
     await tablet.context().close()
@@ -492,27 +492,27 @@ describe('when nodes end', () => {
   it('says which one, and goes on; and that it is back', async () => {
     await view('Overview')
     cluster.kill('n3')
-    await seen(/n3 does not answer/)
+    await seen(/n3 is not responding/)
     await page.getByRole('row', { name: /^n3 (SUSPECT|DEAD) last seen/ }).waitFor()
     await until2Of3()
     await sound(page)
     await shot(page, 'node-silent')
     cluster.restart('n3')
-    await seen(/n3 (was started again|answers again)/)
-    await seen('3 nodes and 2 groups are well')
+    await seen(/n3 (has restarted|is responding again)/)
+    await seen('3 nodes and 2 groups are healthy')
   })
 
   /** The others have taken over what it led, as the page itself shows. */
   async function until2Of3(): Promise<void> {
     await page.getByText('2 of 3').first().waitFor()
-    await page.locator('.banner').getByText('n3 does not answer', { exact: true }).waitFor()
+    await page.locator('.banner').getByText('n3 is not responding', { exact: true }).waitFor()
   }
 
   it('says that its own node has ended, where else to look, and comes back by itself', async () => {
     const own: NodeName = 'n1'
     cluster.kill(own)
     const alert = page.getByRole('alert')
-    await alert.getByText('n1, the node of this page, does not answer').waitFor()
+    await alert.getByText('n1, which serves this page, has been unreachable').waitFor()
     expect(await alert.getByRole('link').evaluateAll((links) => links.map((link) => (link as HTMLAnchorElement).href))).toEqual([
       cluster.page('n2'), cluster.page('n3'),
     ])
@@ -521,8 +521,8 @@ describe('when nodes end', () => {
     await shot(page, 'own-node-lost')
     cluster.restart(own)
     await alert.waitFor({ state: 'detached' })
-    await seen('3 nodes and 2 groups are well')
-    await seen('live, as n1 sees it')
+    await seen('3 nodes and 2 groups are healthy')
+    await seen('connected to n1')
   })
 
   it('shows what a node keeps, and then the key with its copy, and merges them', { timeout: 180_000 }, async () => {
@@ -532,7 +532,7 @@ describe('when nodes end', () => {
     for (const name of ['n2', 'n3'] as const) cluster.kill(name)
     await seen(/have no leader/)
     expect(await write('n1', '?consistency=one', 'tea')).toBe(202)
-    await seen('keeps 1 key')
+    await seen('hinted writes for 1 key')
     await shot(page, 'kept')
 
     cluster.signal('n1', 'SIGSTOP')
@@ -540,17 +540,17 @@ describe('when nodes end', () => {
     await expect.poll(() => write('n2', '', 'milk'), { timeout: 2 * PATIENCE_MS }).toBe(204)
     cluster.signal('n1', 'SIGCONT')
     await expect.poll(async () => (await (await fetch(`${cluster.page('n2')}copies`)).json()).count, { timeout: PATIENCE_MS }).toBe(1)
-    await seen('3 nodes and 2 groups are well')
+    await seen('3 nodes and 2 groups are healthy')
 
     cluster.command(['expire', 'cart/7', '1h'])
     await view('Keys')
-    await page.getByRole('button', { name: 'Find keys with copies' }).click()
+    await page.getByRole('button', { name: 'Find keys with siblings' }).click()
     await page.getByRole('button', { name: 'cart/7' }).click()
-    await page.getByRole('button', { name: 'Take copy 1' }).click()
+    await page.getByRole('button', { name: 'Use sibling 1' }).click()
     await shot(page, 'copies')
     await sound(page)
     await page.getByRole('button', { name: 'Merge', exact: true }).click()
-    await page.getByRole('heading', { name: '1 copy' }).waitFor({ state: 'detached' })
+    await page.getByRole('heading', { name: '1 sibling' }).waitFor({ state: 'detached' })
     expect(await (await fetch(`${cluster.page('n2')}copies/cart/7`)).json()).toMatchObject({ own: { value: 'tea' }, copies: [] })
     expect((await (await fetch(`${cluster.page('n2')}ttl/cart/7`)).json()).ttl).toBeGreaterThan(3000)
     await view('Overview')
@@ -565,33 +565,33 @@ describe('when nodes end', () => {
     for (const name of ['n2', 'n3'] as const) cluster.signal(name, 'SIGSTOP')
     await page.getByRole('button', { name: 'Save' }).click()
     const outcome = page.getByRole('status', { name: 'Outcome' })
-    await outcome.getByText('One moment…').waitFor()
-    await outcome.getByText('No answer yet').waitFor()
+    await outcome.getByText('Working…').waitFor()
+    await outcome.getByText('No response yet').waitFor()
     await sound(page)
     await shot(page, 'keys-under-way')
     for (const name of ['n2', 'n3'] as const) cluster.signal(name, 'SIGCONT')
-    await outcome.getByText(/Written: version|may have been done|Not done/).waitFor()
-    await seen('3 nodes and 2 groups are well')
+    await outcome.getByText(/Saved: version|Outcome unknown|Not applied/).waitFor()
+    await seen('3 nodes and 2 groups are healthy')
   })
 
   it('notices a node that stands still, which keeps its connections open', async () => {
     cluster.signal('n1', 'SIGSTOP')
     const alert = page.getByRole('alert')
-    await alert.getByText(/n1, the node of this page, does not answer/).waitFor()
+    await alert.getByText(/n1, which serves this page, has been unreachable/).waitFor()
     cluster.signal('n1', 'SIGCONT')
     await alert.waitFor({ state: 'detached' })
-    await seen('3 nodes and 2 groups are well')
+    await seen('3 nodes and 2 groups are healthy')
   })
 
   it('comes back when all nodes were down', async () => {
     await put('shared', 'theirs')
     await cluster.stop()
-    await page.getByRole('alert').getByText('does not answer').waitFor()
+    await page.getByRole('alert').getByText('has been unreachable').waitFor()
     await cluster.start()
     await page.getByRole('alert').waitFor({ state: 'detached' })
-    await seen('3 nodes and 2 groups are well')
+    await seen('3 nodes and 2 groups are healthy')
     await view('Keys')
-    await page.getByLabel('Begins with').fill('shared')
+    await page.getByLabel('Key prefix').fill('shared')
     await page.getByRole('button', { name: 'List' }).click()
     await page.getByRole('option', { name: /^shared/ }).click()
     await expect.poll(() => page.getByLabel('Value, as text').inputValue()).toBe('theirs')

@@ -51,7 +51,7 @@ test('a failure is read at once, and walked through with the arrow keys', async 
   expect(await now(page)).toBe(last)
   await page.keyboard.press('Home')
   await page.keyboard.press('Shift+ArrowRight')
-  expect(await now(page)).toMatch(/leads term 1/)
+  expect(await now(page)).toMatch(/becomes leader in term 1/)
   expect(await page.locator('.node.leader').count()).toBe(1)
   await page.keyboard.press('0')
   await sound(page)

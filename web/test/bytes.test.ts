@@ -75,8 +75,8 @@ describe('a value that is edited', () => {
   })
 
   it('says what is wrong', () => {
-    expect(bytesOfDraft({ form: 'base64', content: 'a?' })).toMatch(/no base64/)
-    expect(tooLong('key', new Uint8Array(4097))).toBe('A key has at most 4096 bytes; this has 4097.')
+    expect(bytesOfDraft({ form: 'base64', content: 'a?' })).toMatch(/Invalid base64/)
+    expect(tooLong('key', new Uint8Array(4097))).toBe('The key is 4097 bytes long; the limit is 4096 bytes.')
     expect(tooLong('value', new Uint8Array(1024 * 1024))).toBeNull()
   })
 

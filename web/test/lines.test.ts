@@ -24,7 +24,7 @@ describe('text with line ends that a field does not keep', () => {
 
   it('is told of', () => {
     expect(ofEnds('a\nb')).toBeNull()
-    expect(ofEnds('a\r\nb')).toBe('Its lines end with CRLF, and go on to.')
-    expect(ofEnds('a\r\nb\n')).toMatch(/several ways/)
+    expect(ofEnds('a\r\nb')).toBe('The value has CRLF line endings, which are preserved when you save.')
+    expect(ofEnds('a\r\nb\n')).toMatch(/mixed line endings/)
   })
 })

@@ -23,7 +23,7 @@ function told(...shards: ShardDocument[]): Moves {
 describe('a move of a shard', () => {
   it('goes through its steps, each with its time', () => {
     const story = [serving(0, 1), moving('moving', 'waiting'), moving('moving', 'rows', MIB, MIB), moving('moving', 'changes'), moving('leaving', 'changes')]
-    expect(story.slice(1).map(stepOf).map((step) => STEPS[step]?.name)).toEqual(['Assigned', 'Rows', 'Changes', 'Frozen'])
+    expect(story.slice(1).map(stepOf).map((step) => STEPS[step]?.name)).toEqual(['Assigned', 'Copying', 'Catch-up', 'Frozen'])
 
     const under = told(...story)
     expect(under.active).toMatchObject([{ shard: 0, from: 1, to: 2, step: 3, startedAt: at(1), endedAt: null }])
@@ -60,7 +60,7 @@ describe('a move of a shard', () => {
     const last = told(serving(0, 1), rows(0), rows(0), rows(0), rows(MIB)).active[0]!
     expect(last).toMatchObject({ bytesCopied: 3 * MIB, bytesLeft: MIB })
     expect(last.share).toBeCloseTo(0.05 + 0.75 * 0.75)
-    expect(sentence(last)).toBe('shard 0 from group 1 to group 2: its rows are copied, while its old group goes on serving')
+    expect(sentence(last)).toBe('shard 0 from group 1 to group 2: the data is copied while the source group keeps serving')
   })
 
   it('that is turned round is two moves', () => {

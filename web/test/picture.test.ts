@@ -37,9 +37,9 @@ const run: RunRecord = {
 }
 
 test('who is cut off from whom is told in words', () => {
-  expect(toldSides(run, [0, 1, 2, 3, 4], 5000)).toBe('the network is cut in 2: 0 1 | 2 3 4')
-  expect(toldSides(run, [0, 1, 2, 3, 4], 9500)).toBe('everybody hears everybody')
-  expect(toldSides(run, [0, 2, 3], 5000)).toBe('server 0 is cut off from the others')
+  expect(toldSides(run, [0, 1, 2, 3, 4], 5000)).toBe('the network is split into 2 partitions: 0 1 | 2 3 4')
+  expect(toldSides(run, [0, 1, 2, 3, 4], 9500)).toBe('the network is fully connected')
+  expect(toldSides(run, [0, 2, 3], 5000)).toBe('server 0 is partitioned from the others')
   expect(cutOffs(run, 0, [0, 1, 2, 3, 4])).toEqual([{ from: 4000, to: 9000, others: [2, 3, 4] }])
 })
 
@@ -47,7 +47,7 @@ test('links that make no sides are told one by one', () => {
   const oneWay = (source: number, target: number): boolean => source === 0 && target === 1
   expect(sides([0, 1, 2], oneWay)).toBeNull()
   const partly = { ...run, cuts: [[0, [0, 1]]] as [number, number[]][] }
-  expect(toldSides(partly, [0, 1, 2], 1)).toBe('server 1 does not hear 0')
+  expect(toldSides(partly, [0, 1, 2], 1)).toBe('server 1 cannot receive from 0')
 })
 
 test('a band ends where its server goes down, and it comes back as a follower', () => {
@@ -80,23 +80,23 @@ test('a clash is what two have applied and is not the same', () => {
 
 test('the run is a story', () => {
   expect(moments(run, group).map((moment) => moment.text)).toEqual([
-    'server 0 leads term 1',
-    'server 0 takes x at index 1',
-    'server 3 stores index 1, of term 1',
+    'server 0 becomes leader in term 1',
+    'server 0 appends x at index 1',
+    'server 3 stores index 1 from term 1',
     'index 1 committed: server 0 applies it first',
     'server 0 goes down',
-    'server 0 starts again, from what it had saved',
-    'the network is cut in 2: 0 1 | 2 3 4',
-    'server 3 asks for votes in term 2',
-    'server 3 leads term 2, with the votes of 4 and 2',
-    'server 0 takes lost at index 2',
-    'server 3 takes kept at index 2',
+    'server 0 restarts from its persisted state',
+    'the network is split into 2 partitions: 0 1 | 2 3 4',
+    'server 3 requests votes in term 2',
+    'server 3 becomes leader in term 2, with votes from 4 and 2',
+    'server 0 appends lost at index 2',
+    'server 3 appends kept at index 2',
     'index 2 committed: server 3 applies it first',
     'something & more',
-    'server 0 leads no more: it has heard of term 2',
-    'everybody hears everybody',
-    'server 0 drops index 2, for what the leader has there',
-    'server 0 stores index 2, of term 2',
+    'server 0 steps down after seeing term 2',
+    'the network is fully connected',
+    'server 0 truncates index 2 to match the leader’s log',
+    'server 0 stores index 2 from term 2',
   ])
 })
 

@@ -47,7 +47,7 @@ describe('the log of events', () => {
   const log = (...events: EventDocument[]) => events.reduce<readonly EventDocument[]>(logged, [])
 
   it('has each once, through reconnections', () => {
-    const told = [event(1, 'node', 'n2 does not answer'), leads(2, 4)]
+    const told = [event(1, 'node', 'n2 is not responding'), leads(2, 4)]
     const known = log(...told)
     expect(logged(known, told[0]!)).toBe(known)
     expect(log(...told, ...told)).toEqual(told)
@@ -64,7 +64,7 @@ describe('the log of events', () => {
   })
 
   it('is filtered by kind and words, newest first', () => {
-    const events = [leads(1, 4), event(2, 'shard', 'shard 3 is serving at group 1'), event(3, 'node', 'n2 was started again')]
+    const events = [leads(1, 4), event(2, 'shard', 'shard 3 is serving at group 1'), event(3, 'node', 'n2 has restarted')]
     expect(filtered(events, new Set(), '').map((each) => each.number)).toEqual([3, 2, 1])
     expect(filtered(events, new Set(['Elections', 'Nodes']), '').map((each) => each.number)).toEqual([3, 1])
     expect(filtered(events, new Set(), 'Group 1').map((each) => each.number)).toEqual([2, 1])

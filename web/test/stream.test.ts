@@ -48,17 +48,17 @@ afterEach(() => {
 describe('the stream of events', () => {
   it('tells what the node says', () => {
     newest().say('cluster', cluster())
-    newest().say('log', event(1, 'node', 'n2 does not answer'))
+    newest().say('log', event(1, 'node', 'n2 is not responding'))
     expect(told).toEqual([
       { kind: 'cluster', document: cluster() },
-      { kind: 'event', document: event(1, 'node', 'n2 does not answer') },
+      { kind: 'event', document: event(1, 'node', 'n2 is not responding') },
     ])
   })
 
   it('says that it is lost, and is opened again until it answers', async () => {
     newest().onerror!()
     await vi.advanceTimersByTimeAsync(0)
-    expect(told).toMatchObject([{ kind: 'lost', why: 'Nothing answers at its address.' }])
+    expect(told).toMatchObject([{ kind: 'lost', why: 'The connection failed.' }])
     for (let tries = 2; tries < 6; tries++) {
       await vi.advanceTimersByTimeAsync(2000)
       expect(Source.all).toHaveLength(tries)
@@ -71,11 +71,11 @@ describe('the stream of events', () => {
   })
 
   it('tells why the node refuses', async () => {
-    const problem = { type: '/problems/overloaded', title: 'Too Many Requests', status: 429, detail: '64 watch already' }
+    const problem = { type: '/problems/overloaded', title: 'Too Many Requests', status: 429, detail: 'too many event streams' }
     vi.stubGlobal('fetch', () => Promise.resolve(new Response(JSON.stringify(problem), { status: 429 })))
     newest().onerror!()
     await vi.advanceTimersByTimeAsync(0)
-    expect(told).toMatchObject([{ kind: 'lost', why: 'It answers: 64 watch already.' }])
+    expect(told).toMatchObject([{ kind: 'lost', why: 'The node returned an error: too many event streams.' }])
   })
 
   it('asks no more when one has to log in', async () => {
@@ -93,7 +93,7 @@ describe('the stream of events', () => {
     await vi.advanceTimersByTimeAsync(4900)
     expect(told).toHaveLength(2)
     await vi.advanceTimersByTimeAsync(200)
-    expect(told.at(-1)).toMatchObject({ kind: 'lost', why: 'It says nothing any more.' })
+    expect(told.at(-1)).toMatchObject({ kind: 'lost', why: 'The node stopped sending events.' })
     expect(Source.all[0]!.closed).toBe(true)
   })
 

@@ -41,28 +41,28 @@ describe('nodes and groups', () => {
 
   it('says when a silent node was seen last', () => {
     expect(nodeBadge(silent('n1', 75)).more).toBe('last seen 1 min 15 s ago')
-    expect(nodeBadge(silent('n1', null)).more).toBe('it does not answer this node')
+    expect(nodeBadge(silent('n1', null)).more).toBe('unreachable from this node')
   })
 
   it('says how many losses a group stands', () => {
     const nodes = ['n1', 'n2', 'n3', 'n4'].map((name) => node(name))
-    expect(groupBadge(group(1, 'n1'), nodes)).toEqual({ tone: 'good', text: 'whole' })
+    expect(groupBadge(group(1, 'n1'), nodes)).toEqual({ tone: 'good', text: 'healthy' })
     expect(groupBadge(group(1, null), nodes)).toMatchObject({ tone: 'bad', text: 'no leader' })
-    const needs = '1 of 3 nodes answers, 2 are needed: start n1 or n3'
+    const needs = '1 of 3 nodes is responding and 2 are needed: start n1 or n3'
     expect(groupBadge(group(1, null, { needs }), nodes).more).toBe(needs)
     expect(standing(cluster({ groups: [group(1, null, { needs })], outage: needs })).text).toContain(needs)
     const warnings = ['group 1 stops if eu/a is lost']
     expect(standing(cluster({ warnings }))).toMatchObject({ tone: 'warn', text: warnings[0] })
-    const growing = standing(cluster({ healing: ['found group 2 on n4, n5, n6'] }))
+    const growing = standing(cluster({ healing: ['bootstrap group 2 on n4, n5, n6'] }))
     expect(growing.tone).toBe('idle')
-    expect(growing.text).toMatch(/are well; healing: found group 2 on n4, n5, n6$/)
+    expect(growing.text).toMatch(/are healthy; self-healing: bootstrap group 2 on n4, n5, n6$/)
     const without = [node('n1'), node('n2'), silent('n3')]
     expect(groupBadge(group(1, 'n1'), without)).toEqual({
-      tone: 'warn', text: '2 of 3', more: 'without n3; it stands no more losses',
+      tone: 'warn', text: '2 of 3', more: 'n3 unavailable; cannot tolerate another failure',
     })
     const five = group(1, 'n1', { voters: ['n1', 'n2', 'n3', 'n4', 'n5'] })
-    expect(groupBadge(five, [...nodes, silent('n5')]).more).toBe('without n5; it stands 1 more loss')
-    expect(groupBadge(group(1, 'n1', { learners: ['n4'] }), nodes).text).toBe('changing')
+    expect(groupBadge(five, [...nodes, silent('n5')]).more).toBe('n5 unavailable; tolerates 1 more failure')
+    expect(groupBadge(group(1, 'n1', { learners: ['n4'] }), nodes).text).toBe('changing membership')
   })
 
   it('shows what a node is to a group', () => {
@@ -90,16 +90,16 @@ describe('nodes and groups', () => {
 
 describe('the cluster in a sentence', () => {
   it.each([
-    ['3 nodes and 2 groups are well', 'good', cluster()],
-    ['n2 does not answer', 'warn', cluster({ nodes: [node('n1'), silent('n2'), node('n3')] })],
+    ['3 nodes and 2 groups are healthy', 'good', cluster()],
+    ['n2 is not responding', 'warn', cluster({ nodes: [node('n1'), silent('n2'), node('n3')] })],
     [
-      'Controller and Group 2 have no leader; n2 and n3 do not answer',
+      'Controller and Group 2 have no leader; n2 and n3 are not responding',
       'bad',
       cluster({ nodes: [node('n1'), silent('n2'), silent('n3')], groups: [group(0, null), group(1, 'n1'), group(2, null)] }),
     ],
     ['n1: slow disk', 'warn', cluster({ nodes: [node('n1', { quick: false }), node('n2')] })],
     [
-      '3 nodes and 2 groups are well; 1 shard on the move',
+      '3 nodes and 2 groups are healthy; 1 shard migrating',
       'idle',
       cluster({ shards: [{ shard: 0, owner: 2, phase: 'moving', holders: [held(1, 'moving')] }] }),
     ],
@@ -112,31 +112,31 @@ describe('what an action will do', () => {
   it('says where a shard goes', () => {
     const told = consequences({ kind: 'move', shard: 0, gid: 2, expect: 2 }, cluster())
     expect(told.title).toBe('Move shard 0 to group 2')
-    expect(told.will[0]).toBe('Group 1 serves it now (leader: n1); group 2 will (leader: n2).')
-    expect(told.will[2]).toMatch('Configuration 2 becomes 3.')
+    expect(told.will[0]).toBe('Group 1 currently serves the shard (leader: n1). The new owner is group 2 (leader: n2).')
+    expect(told.will[2]).toMatch('The configuration changes from 2 to 3.')
     expect(told.warnings).toEqual([])
   })
 
   it('warns of what would wait', () => {
     const now = cluster({ groups: [group(1, 'n1'), group(2, null)] })
     expect(consequences({ kind: 'move', shard: 0, gid: 2, expect: 2 }, now).warnings).toEqual([
-      'Group 2 has no leader now: its shards wait until it has one.',
+      'Group 2 has no leader. Its shards cannot migrate until a leader is elected.',
     ])
-    expect(consequences({ kind: 'move', shard: 0, gid: 1, expect: 2 }, cluster()).warnings).toEqual(['Shard 0 is group 1’s already.'])
+    expect(consequences({ kind: 'move', shard: 0, gid: 1, expect: 2 }, cluster()).warnings).toEqual(['Shard 0 is already assigned to group 1.'])
   })
 
   it('says who hands over, and how far the next one is behind', () => {
     const now = cluster()
     now.groups[1]!.replicas[1]!.lag = 5
     const told = consequences({ kind: 'transfer', gid: 1, node: 'n2' }, now)
-    expect(told.will[0]).toBe('n1 leads group 1 now; it hands over to n2.')
-    expect(told.warnings).toEqual(['n2 is 5 entries behind: the hand-over waits until it has them.'])
+    expect(told.will[0]).toBe('Leadership of group 1 moves from n1 to n2.')
+    expect(told.warnings).toEqual(['n2 is 5 entries behind. The transfer waits for it to catch up.'])
   })
 
   it('says who gets the shards of a group that leaves, and that the last one may not', () => {
     const told = consequences({ kind: 'leave', gid: 1, expect: 2 }, cluster())
     expect(told).toMatchObject({ danger: true })
-    expect(told.will[0]).toBe('Its 2 shards go to group 2, about 2.')
+    expect(told.will[0]).toBe('The group’s 2 shards move to group 2.')
     const last = cluster({ config: { number: 2, shards: 4, groups: [1] } })
     expect(consequences({ kind: 'leave', gid: 1, expect: 2 }, last).warnings[0]).toMatch('the last group')
   })
@@ -144,15 +144,15 @@ describe('what an action will do', () => {
   it('says how a group is born, and what it stands', () => {
     const told = consequences({ kind: 'join', gid: 3, nodes: ['n1', 'n2'], expect: 2 }, cluster())
     expect(told.will.slice(0, 2)).toEqual([
-      'Group 3 is born on n1; n2 follows as a voter.',
-      'About 1 of 4 shards move to it, the fewest that make all groups even.',
+      'Group 3 is bootstrapped on n1; n2 is then added as a voter.',
+      'About 1 of 4 shards move to the group, the minimum needed to rebalance the cluster.',
     ])
-    expect(told.warnings).toEqual(['2 voters stand 0 losses, as 1 would.'])
+    expect(told.warnings).toEqual(['2 voters tolerate 0 failures, the same as 1 voter.'])
   })
 
   it('says what is still to choose', () => {
-    expect(incomplete({ kind: 'join', gid: 3, nodes: [], expect: 2 }, cluster())).toMatch('Choose the nodes')
-    expect(incomplete({ kind: 'join', gid: 2, nodes: ['n1'], expect: 2 }, cluster())).toMatch('takes part already')
+    expect(incomplete({ kind: 'join', gid: 3, nodes: [], expect: 2 }, cluster())).toMatch('Select the nodes')
+    expect(incomplete({ kind: 'join', gid: 2, nodes: ['n1'], expect: 2 }, cluster())).toMatch('is already in the configuration')
     expect(incomplete({ kind: 'transfer', gid: 1, node: '' }, cluster())).toMatch('No other node')
     expect(incomplete({ kind: 'leave', gid: 1, expect: 2 }, cluster())).toBeNull()
   })

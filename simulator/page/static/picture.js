@@ -98,14 +98,14 @@ function v(e, t) {
 }
 function y(e, t, n) {
 	let r = _(e, n), i = v(t, r);
-	if (i?.length === 1) return "everybody hears everybody";
+	if (i?.length === 1) return "the network is fully connected";
 	if (i) {
 		let t = i.filter((e) => e.length === 1).flat(), n = i.filter((e) => e.length > 1);
-		return n.length === 1 ? `${l(e, t)} ${t.length > 1 ? "are each" : "is"} cut off from the others` : n.length ? `the network is cut in ${i.length}: ${i.map((t) => t.map((t) => l(e, [t]).replace(/^server /, "")).join(" ")).join(" | ")}` : "nobody hears anybody";
+		return n.length === 1 ? `${l(e, t)} ${t.length > 1 ? "are each" : "is"} partitioned from the others` : n.length ? `the network is split into ${i.length} partitions: ${i.map((t) => t.map((t) => l(e, [t]).replace(/^server /, "")).join(" ")).join(" | ")}` : "all servers are isolated";
 	}
 	let a = t.flatMap((n) => {
 		let i = t.filter((e) => e !== n && r(e, n));
-		return i.length ? [`${l(e, [n])} does not hear ${l(e, i).replace(/^servers? /, "")}`] : [];
+		return i.length ? [`${l(e, [n])} cannot receive from ${l(e, i).replace(/^servers? /, "")}`] : [];
 	});
 	return a.slice(0, 3).join("; ") + (a.length > 3 ? " ..." : "");
 }
@@ -167,17 +167,17 @@ function ee(e, t) {
 		let m = l(e, [o]);
 		if (s === n.Leader) {
 			let n = t.messages.filter((e) => e[2] === i.Vote && e[3] === o && e[5] === c && e[6] === a.Granted);
-			f(r, `${m} leads term ${c}${n.length ? `, with the votes of ${l(e, n.map((e) => e[4])).replace(/^servers? /, "")}` : ""}`, [o], !0);
-		} else s === n.Candidate ? f(r, `${m} asks for votes in term ${c}`, [o], !1) : u === n.Leader && f(r, `${m} leads no more${c > d ? `: it has heard of term ${c}` : ""}`, [o], !0);
+			f(r, `${m} becomes leader in term ${c}${n.length ? `, with votes from ${l(e, n.map((e) => e[4])).replace(/^servers? /, "")}` : ""}`, [o], !0);
+		} else s === n.Candidate ? f(r, `${m} requests votes in term ${c}`, [o], !1) : u === n.Leader && f(r, `${m} steps down${c > d ? ` after seeing term ${c}` : ""}`, [o], !0);
 	}
 	let m = /* @__PURE__ */ new Map();
 	for (let [t, n, i] of e.ups) {
 		let a = m.get(n);
 		if (m.set(n, i), !s.has(n) || a === void 0) continue;
-		let o = i === r.Down ? "goes down" : i === r.Paused ? "stands still" : a === r.Paused ? "goes on" : "starts again, from what it had saved";
+		let o = i === r.Down ? "goes down" : i === r.Paused ? "is paused" : a === r.Paused ? "resumes" : "restarts from its persisted state";
 		f(t, `${l(e, [n])} ${o}`, [n], !0);
 	}
-	let h = "everybody hears everybody";
+	let h = "the network is fully connected";
 	for (let [t] of e.cuts) {
 		let n = y(e, o, t);
 		n !== h && f(t, n, [], !0), h = n;
@@ -188,11 +188,11 @@ function ee(e, t) {
 			base: 0,
 			terms: []
 		}, u = c.base + c.terms.length, d = l(e, [i]);
-		o <= u && o > a && f(r, `${d} drops ${C(o, u)}${s.length ? ", for what the leader has there" : ""}`, [i], !0);
+		o <= u && o > a && f(r, `${d} truncates ${C(o, u)}${s.length ? " to match the leader’s log" : ""}`, [i], !0);
 		let p = o + s.length / 2 - 1;
 		if (s.length) {
 			let a = s[s.length - 2];
-			f(r, t.roles.findLast((e) => e[0] <= r && e[1] === i)?.[2] === n.Leader ? `${d} takes ${te(e, s)} at ${C(o, p)}` : `${d} stores ${C(o, p)}, of term ${a}`, [i], !1);
+			f(r, t.roles.findLast((e) => e[0] <= r && e[1] === i)?.[2] === n.Leader ? `${d} appends ${te(e, s)} at ${C(o, p)}` : `${d} stores ${C(o, p)} from term ${a}`, [i], !1);
 		}
 		let m = c.terms.slice(Math.max(a - c.base, 0), Math.max(o - c.base - 1, 0));
 		g.set(i, {
@@ -282,17 +282,18 @@ function fe(e, t) {
 		][t.role];
 		h.push(`<rect class="band ${a} ${k(t.term)}" x="${N(e)}" y="${i}" width="${N(r)}" height="${T}"/>`), t.role === n.Candidate && h.push(`<rect fill="url(#ask)" x="${N(e)}" y="${i}" width="${N(r)}" height="${T}"/>`);
 		let o = (t.role === n.Leader ? [
-			`leads term ${t.term}`,
-			`leads ${t.term}`,
+			`leader, term ${t.term}`,
+			`leader t${t.term}`,
 			String(t.term)
 		] : t.role === n.Candidate ? [
-			`asks, term ${t.term}`,
-			"asks",
+			`candidate, term ${t.term}`,
+			"candidate",
+			"cand.",
 			"?"
 		] : [`term ${t.term}`, String(t.term)]).find((e) => e.length * D + 12 <= r);
 		o && h.push(`<text class="words ${a}" x="${N(e + 6)}" y="${i + 21}">${o}</text>`);
 	}
-	for (let [e, t] of [[r.Down, "down"], [r.Paused, "stands still"]]) for (let n of f(i, e)) {
+	for (let [e, t] of [[r.Down, "down"], [r.Paused, "paused"]]) for (let n of f(i, e)) {
 		let i = u.get(n.server);
 		if (i === void 0 || !d(n.from, n.to)) continue;
 		let [a, o] = p(n.from, n.to);
@@ -303,8 +304,8 @@ function fe(e, t) {
 		let t = u.get(e) + T + 2;
 		for (let n of b(i, e, a)) {
 			if (!d(n.from, n.to) || g.some((t) => t.server === e && t.from <= n.from && t.to >= n.to)) continue;
-			let [r, o] = p(n.from, n.to), s = n.others.length === a.length - 1 ? "all" : l(i, n.others).replace(/^servers? /, ""), c = [`cut off from ${s}`, "cut off"].find((e) => e.length * 5.6 + 10 <= o);
-			h.push(`<rect fill="url(#cut)" x="${N(r)}" y="${t}" width="${N(o)}" height="6"><title>${j(l(i, [e]))}: cut off from ${j(s)}</title></rect>`), c && h.push(`<text class="cut-words" x="${N(r + 2)}" y="${t + 17}">${j(c)}</text>`);
+			let [r, o] = p(n.from, n.to), s = n.others.length === a.length - 1 ? "all" : l(i, n.others).replace(/^servers? /, ""), c = [`partitioned from ${s}`, "partitioned"].find((e) => e.length * 5.6 + 10 <= o);
+			h.push(`<rect fill="url(#cut)" x="${N(r)}" y="${t}" width="${N(o)}" height="6"><title>${j(l(i, [e]))}: partitioned from ${j(s)}</title></rect>`), c && h.push(`<text class="cut-words" x="${N(r + 2)}" y="${t + 17}">${j(c)}</text>`);
 		}
 	}
 	h.push(...pe(e, t, u), ...me(e, t, u));
@@ -312,9 +313,9 @@ function fe(e, t) {
 	if (v.length) {
 		let e = t.width - 10;
 		for (let n of v.sort((e, t) => Number(t.terms[0] === t.terms[1]) - Number(e.terms[0] === e.terms[1]) || t.from - e.from)) {
-			let [r, i] = p(n.from, n.to), a = n.terms[0] === n.terms[1], o = (a ? [`TWO LEADERS OF TERM ${n.terms[0]}`, "TWO LEADERS"] : [
-				`two leaders, of terms ${Math.min(...n.terms)} and ${Math.max(...n.terms)}: the older one can commit nothing`,
-				"two leaders of two terms: allowed",
+			let [r, i] = p(n.from, n.to), a = n.terms[0] === n.terms[1], o = (a ? [`TWO LEADERS IN TERM ${n.terms[0]}`, "TWO LEADERS"] : [
+				`two leaders, in terms ${Math.min(...n.terms)} and ${Math.max(...n.terms)}: the old leader cannot commit`,
+				"leaders in different terms: allowed",
 				"two leaders"
 			]).find((n) => n.length * (a ? 8 : 5.9) <= (a ? t.width - s : e - r)) ?? "", c = r + o.length * 8 > t.width - 10 && a;
 			e = Math.min(e, (c ? t.width - 10 - o.length * 8 : r) - 8), h.push(`<rect class="${a ? "rivals-wrong" : "rivals"}" x="${N(r)}" y="${_}" width="${N(Math.max(i, 2))}" height="6" rx="2"/>`, `<text class="${a ? "rivals-words-wrong" : "rivals-words"}" x="${N(c ? t.width - 10 : r)}" y="${_ + 19}"${c ? " text-anchor=\"end\"" : ""}>${o}</text>`);
@@ -340,14 +341,14 @@ function pe({ group: e }, n, r) {
 		let [p, m] = [r.get(l), r.get(u)];
 		if (p === void 0 || m === void 0 || e < n.from) return [];
 		let h = f === a.Silence, g = h ? e + t / 200 : e + (s - e) / 2, [_, v] = p < m ? [p + T, m] : [p, m + T], [y, b] = [o(e), Math.min(o(g), o(e) + 26)], x = c === i.Vote ? "vote" : "append", S = [
-			"no answer",
-			"answered",
+			"no response",
+			"replied",
 			"granted",
-			"refused"
+			"rejected"
 		][f], C = [
-			"asks for a vote",
-			"sends entries or a heartbeat",
-			"sends a snapshot"
+			"RequestVote",
+			"AppendEntries or heartbeat",
+			"InstallSnapshot"
 		][c];
 		return [`<line class="${x} ${h ? "lost" : S}" x1="${N(y)}" y1="${_}" x2="${N(b)}" y2="${v}" marker-end="url(#tip${c === i.Vote ? h ? "-lost" : "" : "-thin"})"><title>${C} in term ${d}: ${S}</title></line>`];
 	});
@@ -389,7 +390,7 @@ function he({ run: e, end: t }, n, r) {
 			" contradicts",
 			" without-place"
 		][l], h = Math.floor((p - 6) / 5.9), g = h >= r.length ? r : h > 5 ? `${r.slice(0, h - 1)}…` : "";
-		f.push(`<g class="span${m}${c < 0 ? " open" : ""}"><title>${j(`${e}: ${r}${c < 0 ? " (no answer)" : ""}`)}</title><rect x="${N(u)}" y="${a}" width="${N(p)}" height="16" rx="2"/>${g && `<text x="${N(u + 4)}" y="${a + 11.5}">${j(g)}</text>`}</g>`);
+		f.push(`<g class="span${m}${c < 0 ? " open" : ""}"><title>${j(`${e}: ${r}${c < 0 ? " (no response)" : ""}`)}</title><rect x="${N(u)}" y="${a}" width="${N(p)}" height="16" rx="2"/>${g && `<text x="${N(u + 4)}" y="${a + 11.5}">${j(g)}</text>`}</g>`);
 	}
 	let p = l.length - u.length;
 	return p && f.push(`<text class="client" x="${s}" y="${r + 18 + u.length * O}">and ${p} more clients</text>`), {
@@ -449,41 +450,41 @@ function _e({ run: e, group: n, members: o, bands: s }, c) {
 var ve = 12, ye = 900, I = 60, L = 40, R = JSON.parse(document.getElementById("record").textContent), z = document.getElementById("picture"), B = (e) => j(e);
 function be() {
 	return R.findings.length ? R.findings.map((e, t) => `<section class="finding">
-      <p class="what">${e.at === null ? "" : `<button class="jump" data-at="${e.at}">${c(e.at)}</button> `}${t && e.at !== null ? "It began here: " : ""}${B(e.text)}</p>
+      <p class="what">${e.at === null ? "" : `<button class="jump" data-at="${e.at}">${c(e.at)}</button> `}${t && e.at !== null ? "Earlier cause: " : ""}${B(e.text)}</p>
       ${e.hint ? `<p class="hint">${B(e.hint[0].toUpperCase() + e.hint.slice(1))}. <span class="source">${B(e.source)}</span></p>` : ""}
-    </section>`).join("") : "<section class=\"finding right\"><p class=\"what\">Nothing was wrong in this run.</p></section>";
+    </section>`).join("") : "<section class=\"finding right\"><p class=\"what\">No violations were found in this run.</p></section>";
 }
 z.innerHTML = `
 <header><h1>${B(R.about.title)}</h1><p class="soft">seed <span class="mono">${B(R.about.seed)}</span></p></header>
 ${be()}
-<section class="panel timeline" aria-label="The run in time">
-  <svg class="strip" role="img" aria-label="The whole run; press to go there"></svg>
-  <svg class="lanes" role="img" aria-label="What each server is over time"></svg>
+<section class="panel timeline" aria-label="Timeline">
+  <svg class="strip" role="img" aria-label="Overview of the run; click to jump to a time"></svg>
+  <svg class="lanes" role="img" aria-label="Role of each server over time"></svg>
   <div class="bar">
     <span class="buttons">
       <button data-go="first" title="First event (Home)" aria-label="First event">⇤</button>
-      <button data-go="back" title="Event before (left arrow)" aria-label="Event before">←</button>
-      <button data-go="play" class="wide" title="Go on by itself (space)">play</button>
+      <button data-go="back" title="Previous event (left arrow)" aria-label="Previous event">←</button>
+      <button data-go="play" class="wide" title="Play or pause (space)">Play</button>
       <button data-go="on" title="Next event (right arrow)" aria-label="Next event">→</button>
       <button data-go="last" title="Last event (End)" aria-label="Last event">⇥</button>
-      <button data-go="in" title="Closer (+)" aria-label="Closer">+</button>
-      <button data-go="out" title="Further away (-)" aria-label="Further away">−</button>
-      <button data-go="all" class="wide" title="The whole run (0)">all</button>
+      <button data-go="in" title="Zoom in (+)" aria-label="Zoom in">+</button>
+      <button data-go="out" title="Zoom out (-)" aria-label="Zoom out">−</button>
+      <button data-go="all" class="wide" title="Show the whole run (0)">All</button>
     </span>
-    ${R.groups.filter((e) => e.roles.length).length > 1 ? `<label class="groups">group <select>${R.groups.filter((e) => e.roles.length).map((e) => `<option>${B(e.name)}</option>`).join("")}</select></label>` : ""}
+    ${R.groups.filter((e) => e.roles.length).length > 1 ? `<label class="groups">Group <select>${R.groups.filter((e) => e.roles.length).map((e) => `<option>${B(e.name)}</option>`).join("")}</select></label>` : ""}
     <p class="now" aria-live="polite"></p>
   </div>
 </section>
 <div class="below">
-  <section class="panel"><h2>Who hears whom</h2><svg class="ring" viewBox="0 0 240 222" role="img" aria-label="Who hears whom"></svg><p class="sides soft"></p></section>
-  <section class="panel logs"><h2>The logs <span class="soft when"></span></h2><div class="scroll" tabindex="0" role="region" aria-label="The logs"></div><p class="soft small key">A box is an entry: its term above (and as its colour), its command below. <b class="framed">Framed</b>: committed, as far as this server knows, and applied.</p></section>
-  <section class="panel story"><h2>What happened</h2><ol tabindex="0" aria-label="What happened"></ol></section>
+  <section class="panel"><h2>Network</h2><svg class="ring" viewBox="0 0 240 222" role="img" aria-label="Network connectivity"></svg><p class="sides soft"></p></section>
+  <section class="panel logs"><h2>Raft logs <span class="soft when"></span></h2><div class="scroll" tabindex="0" role="region" aria-label="Raft logs"></div><p class="soft small key">Each box is a log entry, colored by term, with the term above the command. <b class="framed">Outlined</b> entries are known to be committed and have been applied on that server.</p></section>
+  <section class="panel story"><h2>Events</h2><ol tabindex="0" aria-label="Events"></ol></section>
 </div>
 <details class="panel"><summary>How to read this page</summary>
-<p>Each server has a lane, and each term a colour. A full band leads, a pale one follows, a striped one asks for votes; a dark one is down. Below a lane, stripes show for how long the server was cut off, and from whom. Arrows ask for votes (red and dashed: nobody answered), thin ones carry entries and heartbeats. A dot with a number: applied up to that index. The red line is where the rule was broken.</p>
-<p>Left and right arrow go from event to event, with Shift only to the great ones. Space plays. + and − change the scale, 0 shows all, and a press on a lane goes to that moment.</p>
+<p>Each server has a lane, and each term has a color. A band is solid for a leader, pale for a follower, striped for a candidate and dark while the server is down. Stripes below a lane show when the server was partitioned and from which peers. Thick arrows are vote requests, drawn red and dashed if there was no response. Thin arrows carry entries and heartbeats. A numbered dot shows the last applied index. The red line marks the violation.</p>
+<p>Use the left and right arrow keys to step through events, and hold Shift to step through major events only. Press Space to play or pause, + and − to zoom, and 0 to show the whole run. Click a lane to jump to that time.</p>
 </details>
-<footer class="soft small">The same run again: <code>${B(R.about.again)}</code></footer>`;
+<footer class="soft small">To replay this run: <code>${B(R.about.again)}</code></footer>`;
 var V = (e) => z.querySelector(e), H = {
 	strip: V(".strip"),
 	lanes: V(".lanes"),
@@ -496,8 +497,8 @@ function xe(e) {
 	let i = z.querySelector(".finding.right");
 	if (i && r) {
 		let [e, t] = [...r.terms].sort((e, t) => e - t);
-		i.innerHTML = `<p class="what"><button class="jump" data-at="${r.from}">${c(r.from)}</button> ${B(l(R, r.servers))} both lead, in terms ${e} and ${t}</p>
-      <p class="hint">Nothing was wrong in this run. That is allowed: the older leader reaches no majority any more, so it commits nothing, and follows as soon as it hears of the newer term. <span class="source">Raft, section 5.1</span></p>`;
+		i.innerHTML = `<p class="what"><button class="jump" data-at="${r.from}">${c(r.from)}</button> ${B(l(R, r.servers))} are both leaders, in terms ${e} and ${t}</p>
+      <p class="hint">No violations were found. Raft allows this: the old leader can no longer reach a quorum, so it cannot commit new entries. It steps down as soon as it sees the higher term. <span class="source">Raft, section 5.1</span></p>`;
 	}
 	K = U.moments[G]?.at ?? U.end;
 	let a = ne(U.moments, K, ve), o = n < 0 && r ? r.to - K + t / 4 : (K - a) * .06;
@@ -531,12 +532,12 @@ function we() {
 function Te() {
 	let { members: e, group: t } = U, i = e.map((e) => x(R, t, e, K)), a = S(i), o = Math.max(1, ...i.map((e) => e.base + e.slots.length)), s = Math.max(1, Math.min(o - I + 1, ...a)), l = Array.from({ length: Math.min(o - s + 1, I) }, (e, t) => s + t), u = h(R, K), d = `<tr><th scope="col">index</th>${l.map((e) => `<th scope="col"${a.has(e) ? " class=\"clash\"" : ""}>${e}</th>`).join("")}</tr>`, f = i.map((t, i) => {
 		let c = e[i], d = U.bands.findLast((e) => e.server === c && e.from <= K), f = u.get(c) === r.Down ? "down" : `${[
-			"follows",
-			"asks",
-			"leads"
-		][d?.role ?? 0]} ${d?.term ?? 0}`, p = new Map(t.slots.map((e) => [e.index, e])), m = l.map((e) => {
+			"follower",
+			"candidate",
+			"leader"
+		][d?.role ?? 0]} t${d?.term ?? 0}`, p = new Map(t.slots.map((e) => [e.index, e])), m = l.map((e) => {
 			let n = p.get(e);
-			if (!n) return e <= t.base ? "<td><span class=\"slot compacted\" title=\"in the snapshot\">▪</span></td>" : "<td></td>";
+			if (!n) return e <= t.base ? "<td><span class=\"slot compacted\" title=\"compacted into the snapshot\">▪</span></td>" : "<td></td>";
 			let r = [e <= t.applied ? "committed" : "", a.has(e) ? "clash" : ""].join(" ");
 			return `<td><span class="slot ${k(n.term)} ${r}" title="index ${e}, term ${n.term}: ${B(n.text)}">${n.term || "?"}<small>${B(n.text.length > 6 ? `${n.text.slice(0, 5)}…` : n.text)}</small></span></td>`;
 		}), h = t.base + t.slots.length, g = h < o && o - s > 8 ? ` <span class="role">(ends at ${h})</span>` : "";
@@ -546,7 +547,7 @@ function Te() {
 			"leads"
 		][d?.role ?? n.Follower]}">${f}</span>${g}</th>${m.join("")}</tr>`;
 	}), p = V(".logs .scroll");
-	p.innerHTML = K >= t.logsFrom && t.logs.length ? `<table>${d}${f.join("")}</table>` : `<p class="soft">${t.logs.length ? `The logs are kept from ${c(t.logsFrom)} on.` : "This run shows no log: nothing was proposed, or the logs are kept where no tool finds them."}</p>`;
+	p.innerHTML = K >= t.logsFrom && t.logs.length ? `<table>${d}${f.join("")}</table>` : `<p class="soft">${t.logs.length ? `Logs were recorded starting at ${c(t.logsFrom)}.` : "No logs were recorded. Either nothing was proposed, or the recorder cannot access this implementation’s logs."}</p>`;
 	let m = p.querySelector("th.clash");
 	p.scrollLeft = m ? m.offsetLeft - p.clientWidth / 2 : p.scrollWidth;
 }
@@ -578,7 +579,7 @@ function Z(e, n = K) {
 	W.from = Math.max(0, n - i * r), W.to = W.from + r, J();
 }
 function Q(e) {
-	clearInterval(q), q = e ? setInterval(() => G >= U.moments.length - 1 ? Q(!1) : X(1, !1), ye) : void 0, V("[data-go=play]").textContent = e ? "stop" : "play";
+	clearInterval(q), q = e ? setInterval(() => G >= U.moments.length - 1 ? Q(!1) : X(1, !1), ye) : void 0, V("[data-go=play]").textContent = e ? "Pause" : "Play";
 }
 var ke = {
 	first: () => Y(0),

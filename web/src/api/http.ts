@@ -35,8 +35,8 @@ export async function ask(path: string, init: RequestInit = {}): Promise<Respons
       0,
       'unreachable',
       writes
-        ? 'The node did not answer. Whether it was done is unknown: look before you repeat it.'
-        : 'The node did not answer.',
+        ? 'The node did not respond. Check whether the change was applied before you repeat it.'
+        : 'The node did not respond.',
       writes ? 'unknown' : 'not-done',
     )
   }
@@ -53,7 +53,7 @@ async function refusal(answer: Response): Promise<Refused> {
     const problem = (await answer.json()) as ProblemDocument
     return new Refused(answer.status, problem.type.replace('/problems/', ''), problem.detail, sure)
   } catch {
-    return new Refused(answer.status, 'refused', `The node answered with ${answer.status}.`, sure)
+    return new Refused(answer.status, 'refused', `The node returned HTTP ${answer.status}.`, sure)
   }
 }
 

@@ -134,7 +134,7 @@ function bodyOf(value: Uint8Array): Blob {
 
 export function at(route: string, key: Uint8Array): string {
   const path = keyPath(key)
-  if (path === null) throw new Refused(0, 'unaskable', 'Browsers take "." and ".." out of addresses: use the command line for this key.', 'not-done')
+  if (path === null) throw new Refused(0, 'unaskable', 'Browsers remove "." and ".." from URL paths. Use the CLI to access this key.', 'not-done')
   return route + path
 }
 

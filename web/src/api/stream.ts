@@ -31,7 +31,7 @@ export function watch(tell: (message: Message) => void): void {
 
   const heard = () => {
     clearTimeout(silence)
-    silence = window.setTimeout(() => lost('It says nothing any more.'), SILENT_MS)
+    silence = window.setTimeout(() => lost('The node stopped sending events.'), SILENT_MS)
   }
 
   function open() {
@@ -81,12 +81,12 @@ async function reason(): Promise<string | null> {
     const answer = await fetch('/events', { signal: AbortSignal.timeout(REASON_MS) })
     if (answer.ok) {
       await answer.body?.cancel()
-      return 'Its stream of events has ended.'
+      return 'The event stream was closed.'
     }
     if (answer.status === 401) return null
     const problem = (await answer.json()) as ProblemDocument
-    return `It answers: ${problem.detail}.`
+    return `The node returned an error: ${problem.detail}.`
   } catch {
-    return 'Nothing answers at its address.'
+    return 'The connection failed.'
   }
 }

@@ -57,7 +57,7 @@ export function unescaped(text: string): Uint8Array {
     for (const byte of bytesOf(plain)) pieces.push(byte)
     if (next < 0) break
     const found = /^\\(?:x([0-9a-fA-F]{2})|\\)/.exec(text.slice(next, next + 4))
-    if (found === null) throw new BadEscape('a backslash is written \\\\, and a byte \\xNN with two hexadecimal digits')
+    if (found === null) throw new BadEscape('Invalid escape sequence. Use \\\\ for a backslash, or \\xNN with two hexadecimal digits for a byte.')
     pieces.push(found[1] === undefined ? 0x5c : parseInt(found[1], 16))
     at = next + found[0].length
   }

@@ -21,9 +21,9 @@ export function consequences(action: Action, now: ClusterDocument): Consequences
 }
 
 const guarded = (now: ClusterDocument) =>
-  `Configuration ${now.config.number} becomes ${now.config.number + 1}. If somebody else changes it first, nothing is done.`
+  `The configuration changes from ${now.config.number} to ${now.config.number + 1}. The request is rejected if another change is applied first.`
 
-const COPY = 'Rows are copied while the old group goes on serving; requests wait only for the last piece.'
+const COPY = 'The source group keeps serving while the data is copied. Requests pause only for the final changes.'
 
 function leaderOf(gid: number, now: ClusterDocument): string | null {
   return now.groups.find((group) => group.gid === gid)?.leader ?? null
@@ -32,24 +32,24 @@ function leaderOf(gid: number, now: ClusterDocument): string | null {
 function leaderless(gids: readonly (number | null)[], now: ClusterDocument): string[] {
   return gids
     .filter((gid): gid is number => gid !== null && leaderOf(gid, now) === null)
-    .map((gid) => `Group ${gid} has no leader now: its shards wait until it has one.`)
+    .map((gid) => `Group ${gid} has no leader. Its shards cannot migrate until a leader is elected.`)
 }
 
 function underWay(now: ClusterDocument): string[] {
   const moving = now.shards.filter((shard) => shard.phase === 'moving').length
-  return moving > 0 ? [`${plural(moving, 'shard')} still on the move: this begins when they have arrived.`] : []
+  return moving > 0 ? [`${plural(moving, 'shard is', 'shards are')} still migrating. This change starts after the current migrations finish.`] : []
 }
 
 function ofMove(shard: number, gid: number, now: ClusterDocument): Consequences {
   const owner = now.shards.find((each) => each.shard === shard)?.owner ?? null
-  const from = owner === null ? 'Nobody serves it now' : `Group ${owner} serves it now (leader: ${leaderOf(owner, now) ?? 'none'})`
+  const from = owner === null ? 'The shard is unassigned' : `Group ${owner} currently serves the shard (leader: ${leaderOf(owner, now) ?? 'none'})`
   return {
     title: `Move shard ${shard} to group ${gid}`,
     verb: `Move shard ${shard}`,
     danger: false,
-    will: [`${from}; group ${gid} will (leader: ${leaderOf(gid, now) ?? 'none'}).`, COPY, guarded(now)],
+    will: [`${from}. The new owner is group ${gid} (leader: ${leaderOf(gid, now) ?? 'none'}).`, COPY, guarded(now)],
     warnings: [
-      ...(owner === gid ? [`Shard ${shard} is group ${gid}’s already.`] : []),
+      ...(owner === gid ? [`Shard ${shard} is already assigned to group ${gid}.`] : []),
       ...leaderless([owner, gid], now),
       ...underWay(now),
     ],
@@ -62,14 +62,14 @@ function ofTransfer(gid: number, node: string, now: ClusterDocument): Consequenc
   const name = gid === 0 ? 'the controller' : `group ${gid}`
   const lag = group?.replicas.find((replica) => replica.node === node)?.lag ?? 0
   return {
-    title: `Let ${node} lead ${name}`,
-    verb: `Let ${node} lead`,
+    title: `Transfer leadership of ${name} to ${node}`,
+    verb: `Transfer to ${node}`,
     danger: false,
     will: [
-      leader === null ? `${groupName(gid)} has no leader now.` : `${leader} leads ${name} now; it hands over to ${node}.`,
-      'Requests to the group wait for the hand-over, some milliseconds; no shard moves.',
+      leader === null ? `${groupName(gid)} currently has no leader.` : `Leadership of ${name} moves from ${leader} to ${node}.`,
+      'Requests to the group pause for a few milliseconds during the transfer. No shards are moved.',
     ],
-    warnings: lag > 0 ? [`${node} is ${plural(lag, 'entry', 'entries')} behind: the hand-over waits until it has them.`] : [],
+    warnings: lag > 0 ? [`${node} is ${plural(lag, 'entry', 'entries')} behind. The transfer waits for it to catch up.`] : [],
   }
 }
 
@@ -79,20 +79,20 @@ function ofLeave(gid: number, now: ClusterDocument): Consequences {
   const each = others.length > 0 ? Math.ceil(shards / others.length) : 0
   const heirs = `group${others.length === 1 ? '' : 's'} ${listed(others.map(String))}`
   return {
-    title: `Let group ${gid} leave`,
-    verb: `Let group ${gid} leave`,
+    title: `Remove group ${gid}`,
+    verb: `Remove group ${gid}`,
     danger: true,
     will:
       others.length === 0
         ? []
         : [
-            `Its ${plural(shards, 'shard')} go to ${heirs}, about ${each}${others.length > 1 ? ' each' : ''}.`,
+            `The group’s ${plural(shards, 'shard moves', 'shards move')} to ${heirs}${others.length > 1 ? `, about ${each} each` : ''}.`,
             COPY,
-            `Its replicas stay where they are and serve nothing; it can join again.`,
+            `The group’s replicas stay on their nodes but serve no shards. You can add the group again later.`,
             guarded(now),
           ],
     warnings: [
-      ...(others.length === 0 ? ['It is the last group: nobody else could serve the shards, so this is refused.'] : []),
+      ...(others.length === 0 ? ['This is the last group. The request will be rejected because no other group can serve its shards.'] : []),
       ...leaderless([gid, ...others], now),
       ...underWay(now),
     ],
@@ -106,20 +106,20 @@ function ofJoin(gid: number, nodes: readonly string[], now: ClusterDocument): Co
   const even = nodes.length > 0 && nodes.length % 2 === 0
   const losses = Math.ceil(nodes.length / 2) - 1
   return {
-    title: `Let group ${gid} join`,
-    verb: `Let group ${gid} join`,
+    title: `Add group ${gid}`,
+    verb: `Add group ${gid}`,
     danger: false,
     will: [
       exists
-        ? `Group ${gid} is there already, and takes part again.`
-        : `Group ${gid} is born on ${nodes[0] ?? 'its first node'}${nodes.length > 1 ? `; ${listed(nodes.slice(1))} ${nodes.length === 2 ? 'follows as a voter' : 'follow as voters'}` : ''}.`,
-      `About ${share} of ${now.config.shards} shards move to it, the fewest that make all groups even.`,
+        ? `Group ${gid} already exists and rejoins the configuration.`
+        : `Group ${gid} is bootstrapped on ${nodes[0] ?? 'its first node'}${nodes.length > 1 ? `; ${listed(nodes.slice(1))} ${nodes.length === 2 ? 'is then added as a voter' : 'are then added as voters'}` : ''}.`,
+      `About ${share} of ${now.config.shards} shards move to the group, the minimum needed to rebalance the cluster.`,
       COPY,
       guarded(now),
     ],
     warnings: [
-      ...(exists ? [] : nodes.length === 1 ? ['With one replica it is gone when that node is.'] : []),
-      ...(!exists && even ? [`${nodes.length} voters stand ${plural(losses, 'loss', 'losses')}, as ${nodes.length - 1} would.`] : []),
+      ...(exists ? [] : nodes.length === 1 ? ['With only one replica, the group is lost if that node is lost.'] : []),
+      ...(!exists && even ? [`${nodes.length} voters tolerate ${plural(losses, 'failure')}, the same as ${plural(nodes.length - 1, 'voter')}.`] : []),
       ...underWay(now),
     ],
   }
@@ -129,12 +129,12 @@ function ofJoin(gid: number, nodes: readonly string[], now: ClusterDocument): Co
 export function incomplete(action: Action, now: ClusterDocument): string | null {
   switch (action.kind) {
     case 'join':
-      if (now.config.groups.includes(action.gid)) return `Group ${action.gid} takes part already.`
-      return action.nodes.length === 0 ? 'Choose the nodes of the group.' : null
+      if (now.config.groups.includes(action.gid)) return `Group ${action.gid} is already in the configuration.`
+      return action.nodes.length === 0 ? 'Select the nodes for the group.' : null
     case 'move':
-      return now.config.groups.includes(action.gid) ? null : 'Choose the group that gets it.'
+      return now.config.groups.includes(action.gid) ? null : 'Select the destination group.'
     case 'transfer':
-      return action.node === '' ? 'No other node of the group answers.' : null
+      return action.node === '' ? 'No other node in the group is responding.' : null
     case 'leave':
       return null
   }

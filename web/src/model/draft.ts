@@ -30,7 +30,7 @@ export function bytesOfDraft(draft: Draft): Uint8Array | string {
   try {
     return fromBase64(packed)
   } catch {
-    return 'This is no base64: letters, digits, + and /, padded with = to a multiple of four.'
+    return 'Invalid base64. Use letters, digits, + and /, padded with = to a multiple of 4 characters.'
   }
 }
 
@@ -51,5 +51,5 @@ export function changed(draft: Draft, value: Uint8Array): boolean {
 /** What is wrong with a value's length, or a key's; null: nothing. */
 export function tooLong(what: 'key' | 'value', bytes: Uint8Array): string | null {
   const most = what === 'key' ? KEY_BYTES_MAX : VALUE_BYTES_MAX
-  return bytes.length > most ? `A ${what} has at most ${most} bytes; this has ${bytes.length}.` : null
+  return bytes.length > most ? `The ${what} is ${bytes.length} bytes long; the limit is ${most} bytes.` : null
 }

@@ -41,6 +41,6 @@ export function usualEnd(text: string): string {
 export function ofEnds(text: string): string | null {
   if (!text.includes('\r')) return null
   const all = new Set(text.match(/\r\n|\r|\n/g))
-  if (all.size > 1) return 'Its lines end in several ways (CRLF, LF), and keep their ends.'
-  return `Its lines end with ${all.has('\r\n') ? 'CRLF' : 'CR'}, and go on to.`
+  if (all.size > 1) return 'The value has mixed line endings, which are preserved when you save.'
+  return `The value has ${all.has('\r\n') ? 'CRLF' : 'CR'} line endings, which are preserved when you save.`
 }

@@ -38,9 +38,9 @@ export const KINDS: Record<string, string> = {
   leader: 'Election',
   leaderless: 'No leader',
   config: 'Configuration',
-  shard: 'Move',
+  shard: 'Migration',
   node: 'Node',
-  members: 'Members',
+  members: 'Membership',
   replica: 'Replica',
   disk: 'Disk',
 }
@@ -48,9 +48,9 @@ export const KINDS: Record<string, string> = {
 /** Which filter an event is under. */
 export const FILTERS: Record<string, readonly string[]> = {
   Elections: ['leader', 'leaderless'],
-  Moves: ['shard', 'config'],
+  Migrations: ['shard', 'config'],
   Nodes: ['node', 'replica', 'disk'],
-  Members: ['members'],
+  Membership: ['members'],
 }
 
 /** The events of these filters (all if none is chosen) whose text has the words, newest first. */

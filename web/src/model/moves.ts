@@ -3,12 +3,12 @@
 import type { ClusterDocument, ShardDocument } from './documents'
 
 export const STEPS = [
-  { name: 'Assigned', what: 'a new configuration gives the shard to its next group' },
-  { name: 'Rows', what: 'its rows are copied, while its old group goes on serving' },
-  { name: 'Changes', what: 'what changed in the meantime is copied' },
-  { name: 'Frozen', what: 'the last piece is copied; requests wait for a moment' },
-  { name: 'Served', what: 'the next group serves it' },
-  { name: 'Cleared', what: 'the old group has let go of its copy' },
+  { name: 'Assigned', what: 'a new configuration assigns the shard to the destination group' },
+  { name: 'Copying', what: 'the data is copied while the source group keeps serving' },
+  { name: 'Catch-up', what: 'writes made during the copy are transferred' },
+  { name: 'Frozen', what: 'requests pause briefly while the final changes are transferred' },
+  { name: 'Serving', what: 'the destination group serves the shard' },
+  { name: 'Done', what: 'the source group has released its copy of the shard' },
 ] as const
 
 export const DONE = STEPS.length - 1

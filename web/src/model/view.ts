@@ -11,7 +11,7 @@ export type Badge = { tone: Tone; text: string; more?: string }
 export function nodeBadge(node: NodeDocument): Badge {
   if (node.state !== 'silent') return { tone: 'good', text: 'ALIVE' }
   const seen = node.last_seen_seconds
-  const more = seen === null ? 'it does not answer this node' : `last seen ${duration(seen)} ago`
+  const more = seen === null ? 'unreachable from this node' : `last seen ${duration(seen)} ago`
   return node.health === 'dead' ? { tone: 'bad', text: 'DEAD', more } : { tone: 'warn', text: 'SUSPECT', more }
 }
 
@@ -20,25 +20,25 @@ export function troubleBadge(node: NodeDocument): Badge | null {
   if (node.state === 'silent') return null
   if (node.state !== 'running') return { tone: 'warn', text: node.state }
   if (node.health === 'suspect' || node.health === 'dead') {
-    return { tone: 'warn', text: 'partitioned', more: 'the controller’s leader cannot reach it' }
+    return { tone: 'warn', text: 'partitioned', more: 'unreachable from the controller leader' }
   }
-  if (node.roomy === false) return { tone: 'bad', text: 'disk full', more: 'it takes no writes until there is room' }
-  if (node.quick === false) return { tone: 'warn', text: 'slow disk', more: 'it gives its leaderships away' }
+  if (node.roomy === false) return { tone: 'bad', text: 'disk full', more: 'rejects writes until space is freed' }
+  if (node.quick === false) return { tone: 'warn', text: 'slow disk', more: 'transfers leadership to other nodes' }
   return null
 }
 
 /** The placement state of a node that is out of service, or null. */
 export function placementBadge({ placement }: NodeDocument): Badge | null {
-  if (placement === 'cordoned') return { tone: 'idle', text: placement, more: 'it gets no new replicas' }
-  if (placement === 'draining') return { tone: 'warn', text: placement, more: 'its replicas are moving away' }
-  if (placement === 'drained') return { tone: 'idle', text: placement, more: 'it holds no replicas' }
+  if (placement === 'cordoned') return { tone: 'idle', text: placement, more: 'receives no new replicas' }
+  if (placement === 'draining') return { tone: 'warn', text: placement, more: 'replicas are moving to other nodes' }
+  if (placement === 'drained') return { tone: 'idle', text: placement, more: 'hosts no replicas' }
   return null
 }
 
 /** The writes that only this node has; null: there are none. */
 export function keptBadge({ kept }: NodeDocument): Badge | null {
   if (!kept?.keys) return null
-  return { tone: 'warn', text: `keeps ${plural(kept.keys, 'key')}`, more: `on its disk alone, for ${duration(kept.oldest_seconds)}` }
+  return { tone: 'warn', text: `hinted writes for ${plural(kept.keys, 'key')}`, more: `stored only on this node; oldest: ${duration(kept.oldest_seconds)}` }
 }
 
 /** Of the keys whose writes any node keeps while a majority is away. */
@@ -65,20 +65,20 @@ export function cellOf(group: GroupDocument, node: NodeDocument): Cell {
 
 /** How a group is. */
 export function groupBadge(group: GroupDocument, nodes: readonly NodeDocument[]): Badge {
-  if (group.leader === null) return { tone: 'bad', text: 'no leader', more: group.needs ?? 'nobody serves it' }
+  if (group.leader === null) return { tone: 'bad', text: 'no leader', more: group.needs ?? 'the group is unavailable' }
   const answering = new Set(nodes.filter((node) => node.state !== 'silent').map((node) => node.node))
   const missing = group.voters.filter((name) => !answering.has(name))
   const stopped = group.replicas.filter((replica) => replica.role === 'stopped').map((replica) => replica.node)
   const without = [...missing, ...stopped]
   if (without.length === 0) {
-    if (group.outgoing.length + group.learners.length > 0) return { tone: 'warn', text: 'changing' }
-    return { tone: 'good', text: 'whole' }
+    if (group.outgoing.length + group.learners.length > 0) return { tone: 'warn', text: 'changing membership' }
+    return { tone: 'good', text: 'healthy' }
   }
   const spare = Math.ceil(group.voters.length / 2) - 1 - without.length
   return {
     tone: 'warn',
     text: `${group.voters.length - without.length} of ${group.voters.length}`,
-    more: `without ${listed(without)}; ${spare > 0 ? `it stands ${plural(spare, 'more loss', 'more losses')}` : 'it stands no more losses'}`,
+    more: `${listed(without)} unavailable; ${spare > 0 ? `tolerates ${plural(spare, 'more failure')}` : 'cannot tolerate another failure'}`,
   }
 }
 
@@ -107,7 +107,7 @@ export function standing(now: ClusterDocument): Badge {
   )
   const said: string[] = []
   if (leaderless.length > 0) said.push(`${listed(leaderless)} ${leaderless.length === 1 ? 'has' : 'have'} no leader`)
-  if (silent.length > 0) said.push(`${listed(silent)} ${silent.length === 1 ? 'does' : 'do'} not answer`)
+  if (silent.length > 0) said.push(`${listed(silent)} ${silent.length === 1 ? 'is' : 'are'} not responding`)
   if (stopped.length > 0) said.push(`the replica of ${listed(stopped)} has stopped`)
   for (const node of now.nodes) {
     const trouble = troubleBadge(node)
@@ -115,14 +115,14 @@ export function standing(now: ClusterDocument): Badge {
   }
   if (now.outage) said.push(now.outage)
   said.push(...(now.warnings ?? []))
-  const healing = (now.healing ?? []).map((step) => `healing: ${step}`)
+  const healing = (now.healing ?? []).map((step) => `self-healing: ${step}`)
   if (said.length > 0) {
     return { tone: leaderless.length > 0 ? 'bad' : 'warn', text: [...said, ...healing].join('; ') }
   }
   const moving = now.shards.filter((shard) => shard.phase === 'moving').length
   const stores = now.groups.filter((group) => group.role === 'store').length
-  const all = `${plural(now.nodes.length, 'node')} and ${plural(stores, 'group')} are well`
-  const underWay = moving > 0 ? [`${plural(moving, 'shard')} on the move`, ...healing] : healing
+  const all = `${plural(now.nodes.length, 'node')} and ${plural(stores, 'group')} are healthy`
+  const underWay = moving > 0 ? [`${plural(moving, 'shard')} migrating`, ...healing] : healing
   return { tone: underWay.length > 0 ? 'idle' : 'good', text: [all, ...underWay].join('; ') }
 }
 

@@ -102,11 +102,11 @@ export function lanes(scene: Scene, view: View): Drawn {
     const what = ['follower', 'candidate', 'leader'][band.role]!
     parts.push(`<rect class="band ${what} ${termClass(band.term)}" x="${px(x)}" y="${y}" width="${px(width)}" height="${BAND}"/>`)
     if (band.role === Role.Candidate) parts.push(`<rect fill="url(#ask)" x="${px(x)}" y="${y}" width="${px(width)}" height="${BAND}"/>`)
-    const words = band.role === Role.Leader ? [`leads term ${band.term}`, `leads ${band.term}`, String(band.term)] : band.role === Role.Candidate ? [`asks, term ${band.term}`, 'asks', '?'] : [`term ${band.term}`, String(band.term)]
+    const words = band.role === Role.Leader ? [`leader, term ${band.term}`, `leader t${band.term}`, String(band.term)] : band.role === Role.Candidate ? [`candidate, term ${band.term}`, 'candidate', 'cand.', '?'] : [`term ${band.term}`, String(band.term)]
     const fits = words.find((text) => text.length * SIGN + 12 <= width)
     if (fits) parts.push(`<text class="words ${what}" x="${px(x + 6)}" y="${y + 21}">${fits}</text>`)
   }
-  for (const [up, what] of [[Up.Down, 'down'], [Up.Paused, 'stands still']] as const) {
+  for (const [up, what] of [[Up.Down, 'down'], [Up.Paused, 'paused']] as const) {
     for (const gap of stretches(run, up)) {
       const y = row.get(gap.server)
       if (y === undefined || !seen(gap.from, gap.to)) continue
@@ -124,9 +124,9 @@ export function lanes(scene: Scene, view: View): Drawn {
       if (down.some((one) => one.server === server && one.from <= cut.from && one.to >= cut.to)) continue
       const [x, width] = box(cut.from, cut.to)
       const from = cut.others.length === members.length - 1 ? 'all' : named(run, cut.others).replace(/^servers? /, '')
-      const texts = [`cut off from ${from}`, 'cut off']
+      const texts = [`partitioned from ${from}`, 'partitioned']
       const text = texts.find((one) => one.length * 5.6 + 10 <= width)
-      parts.push(`<rect fill="url(#cut)" x="${px(x)}" y="${y}" width="${px(width)}" height="6"><title>${escaped(named(run, [server]))}: cut off from ${escaped(from)}</title></rect>`)
+      parts.push(`<rect fill="url(#cut)" x="${px(x)}" y="${y}" width="${px(width)}" height="6"><title>${escaped(named(run, [server]))}: partitioned from ${escaped(from)}</title></rect>`)
       if (text) parts.push(`<text class="cut-words" x="${px(x + 2)}" y="${y + 17}">${escaped(text)}</text>`)
     }
   }
@@ -140,8 +140,8 @@ export function lanes(scene: Scene, view: View): Drawn {
       const [x, width] = box(one.from, one.to)
       const same = one.terms[0] === one.terms[1]
       const words = same
-        ? [`TWO LEADERS OF TERM ${one.terms[0]}`, 'TWO LEADERS']
-        : [`two leaders, of terms ${Math.min(...one.terms)} and ${Math.max(...one.terms)}: the older one can commit nothing`, 'two leaders of two terms: allowed', 'two leaders']
+        ? [`TWO LEADERS IN TERM ${one.terms[0]}`, 'TWO LEADERS']
+        : [`two leaders, in terms ${Math.min(...one.terms)} and ${Math.max(...one.terms)}: the old leader cannot commit`, 'leaders in different terms: allowed', 'two leaders']
       const free = (text: string): boolean => text.length * (same ? 8 : 5.9) <= (same ? view.width - left : room - x)
       const text = words.find(free) ?? ''
       const end = x + text.length * 8 > view.width - 10 && same
@@ -185,8 +185,8 @@ function arrows({ group }: Scene, view: View, row: Map<number, number>): string[
     const [y1, y2] = from < to ? [from + BAND, to] : [from, to + BAND]
     const [x1, x2] = [at(began), Math.min(at(half), at(began) + 26)]
     const what = kind === Kind.Vote ? 'vote' : 'append'
-    const said = ['no answer', 'answered', 'granted', 'refused'][end]!
-    const asks = ['asks for a vote', 'sends entries or a heartbeat', 'sends a snapshot'][kind]!
+    const said = ['no response', 'replied', 'granted', 'rejected'][end]!
+    const asks = ['RequestVote', 'AppendEntries or heartbeat', 'InstallSnapshot'][kind]!
     return [`<line class="${what} ${lost ? 'lost' : said}" x1="${px(x1)}" y1="${y1}" x2="${px(x2)}" y2="${y2}" marker-end="url(#tip${kind === Kind.Vote ? (lost ? '-lost' : '') : '-thin'})"><title>${asks} in term ${term}: ${said}</title></line>`]
   })
 }
@@ -234,7 +234,7 @@ function spans({ run, end }: Scene, view: View, top: number): Drawn {
     const what = ['', ' contradicts', ' without-place'][blame]!
     const fits = Math.floor((width - 6) / 5.9)
     const words = fits >= text.length ? text : fits > 5 ? `${text.slice(0, fits - 1)}…` : ''
-    parts.push(`<g class="span${what}${ended < 0 ? ' open' : ''}"><title>${escaped(`${client}: ${text}${ended < 0 ? ' (no answer)' : ''}`)}</title><rect x="${px(x)}" y="${y}" width="${px(width)}" height="${CLIENT - 5}" rx="2"/>${words && `<text x="${px(x + 4)}" y="${y + 11.5}">${escaped(words)}</text>`}</g>`)
+    parts.push(`<g class="span${what}${ended < 0 ? ' open' : ''}"><title>${escaped(`${client}: ${text}${ended < 0 ? ' (no response)' : ''}`)}</title><rect x="${px(x)}" y="${y}" width="${px(width)}" height="${CLIENT - 5}" rx="2"/>${words && `<text x="${px(x + 4)}" y="${y + 11.5}">${escaped(words)}</text>`}</g>`)
   }
   const hidden = all.length - clients.length
   if (hidden) parts.push(`<text class="client" x="${left}" y="${top + 18 + clients.length * CLIENT}">and ${hidden} more clients</text>`)

@@ -16,10 +16,10 @@ const root = document.getElementById('picture')!
 const html = (text: string): string => escaped(text)
 
 function findings(): string {
-  if (!run.findings.length) return `<section class="finding right"><p class="what">Nothing was wrong in this run.</p></section>`
+  if (!run.findings.length) return `<section class="finding right"><p class="what">No violations were found in this run.</p></section>`
   return run.findings
     .map((one, number) => `<section class="finding">
-      <p class="what">${one.at === null ? '' : `<button class="jump" data-at="${one.at}">${seconds(one.at)}</button> `}${number && one.at !== null ? 'It began here: ' : ''}${html(one.text)}</p>
+      <p class="what">${one.at === null ? '' : `<button class="jump" data-at="${one.at}">${seconds(one.at)}</button> `}${number && one.at !== null ? 'Earlier cause: ' : ''}${html(one.text)}</p>
       ${one.hint ? `<p class="hint">${html(one.hint[0]!.toUpperCase() + one.hint.slice(1))}. <span class="source">${html(one.source)}</span></p>` : ''}
     </section>`)
     .join('')
@@ -28,34 +28,34 @@ function findings(): string {
 root.innerHTML = `
 <header><h1>${html(run.about.title)}</h1><p class="soft">seed <span class="mono">${html(run.about.seed)}</span></p></header>
 ${findings()}
-<section class="panel timeline" aria-label="The run in time">
-  <svg class="strip" role="img" aria-label="The whole run; press to go there"></svg>
-  <svg class="lanes" role="img" aria-label="What each server is over time"></svg>
+<section class="panel timeline" aria-label="Timeline">
+  <svg class="strip" role="img" aria-label="Overview of the run; click to jump to a time"></svg>
+  <svg class="lanes" role="img" aria-label="Role of each server over time"></svg>
   <div class="bar">
     <span class="buttons">
       <button data-go="first" title="First event (Home)" aria-label="First event">⇤</button>
-      <button data-go="back" title="Event before (left arrow)" aria-label="Event before">←</button>
-      <button data-go="play" class="wide" title="Go on by itself (space)">play</button>
+      <button data-go="back" title="Previous event (left arrow)" aria-label="Previous event">←</button>
+      <button data-go="play" class="wide" title="Play or pause (space)">Play</button>
       <button data-go="on" title="Next event (right arrow)" aria-label="Next event">→</button>
       <button data-go="last" title="Last event (End)" aria-label="Last event">⇥</button>
-      <button data-go="in" title="Closer (+)" aria-label="Closer">+</button>
-      <button data-go="out" title="Further away (-)" aria-label="Further away">−</button>
-      <button data-go="all" class="wide" title="The whole run (0)">all</button>
+      <button data-go="in" title="Zoom in (+)" aria-label="Zoom in">+</button>
+      <button data-go="out" title="Zoom out (-)" aria-label="Zoom out">−</button>
+      <button data-go="all" class="wide" title="Show the whole run (0)">All</button>
     </span>
-    ${run.groups.filter((group) => group.roles.length).length > 1 ? `<label class="groups">group <select>${run.groups.filter((group) => group.roles.length).map((group) => `<option>${html(group.name)}</option>`).join('')}</select></label>` : ''}
+    ${run.groups.filter((group) => group.roles.length).length > 1 ? `<label class="groups">Group <select>${run.groups.filter((group) => group.roles.length).map((group) => `<option>${html(group.name)}</option>`).join('')}</select></label>` : ''}
     <p class="now" aria-live="polite"></p>
   </div>
 </section>
 <div class="below">
-  <section class="panel"><h2>Who hears whom</h2><svg class="ring" viewBox="0 0 240 222" role="img" aria-label="Who hears whom"></svg><p class="sides soft"></p></section>
-  <section class="panel logs"><h2>The logs <span class="soft when"></span></h2><div class="scroll" tabindex="0" role="region" aria-label="The logs"></div><p class="soft small key">A box is an entry: its term above (and as its colour), its command below. <b class="framed">Framed</b>: committed, as far as this server knows, and applied.</p></section>
-  <section class="panel story"><h2>What happened</h2><ol tabindex="0" aria-label="What happened"></ol></section>
+  <section class="panel"><h2>Network</h2><svg class="ring" viewBox="0 0 240 222" role="img" aria-label="Network connectivity"></svg><p class="sides soft"></p></section>
+  <section class="panel logs"><h2>Raft logs <span class="soft when"></span></h2><div class="scroll" tabindex="0" role="region" aria-label="Raft logs"></div><p class="soft small key">Each box is a log entry, colored by term, with the term above the command. <b class="framed">Outlined</b> entries are known to be committed and have been applied on that server.</p></section>
+  <section class="panel story"><h2>Events</h2><ol tabindex="0" aria-label="Events"></ol></section>
 </div>
 <details class="panel"><summary>How to read this page</summary>
-<p>Each server has a lane, and each term a colour. A full band leads, a pale one follows, a striped one asks for votes; a dark one is down. Below a lane, stripes show for how long the server was cut off, and from whom. Arrows ask for votes (red and dashed: nobody answered), thin ones carry entries and heartbeats. A dot with a number: applied up to that index. The red line is where the rule was broken.</p>
-<p>Left and right arrow go from event to event, with Shift only to the great ones. Space plays. + and − change the scale, 0 shows all, and a press on a lane goes to that moment.</p>
+<p>Each server has a lane, and each term has a color. A band is solid for a leader, pale for a follower, striped for a candidate and dark while the server is down. Stripes below a lane show when the server was partitioned and from which peers. Thick arrows are vote requests, drawn red and dashed if there was no response. Thin arrows carry entries and heartbeats. A numbered dot shows the last applied index. The red line marks the violation.</p>
+<p>Use the left and right arrow keys to step through events, and hold Shift to step through major events only. Press Space to play or pause, + and − to zoom, and 0 to show the whole run. Click a lane to jump to that time.</p>
 </details>
-<footer class="soft small">The same run again: <code>${html(run.about.again)}</code></footer>`
+<footer class="soft small">To replay this run: <code>${html(run.about.again)}</code></footer>`
 
 const find = <T extends Element>(selector: string): T => root.querySelector<T>(selector)!
 const svg = { strip: find<SVGSVGElement>('.strip'), lanes: find<SVGSVGElement>('.lanes'), ring: find<SVGSVGElement>('.ring') }
@@ -75,8 +75,8 @@ function show(group: RunRecord['groups'][number]): void {
   const right = root.querySelector('.finding.right')
   if (right && both) {
     const [one, other] = [...both.terms].sort((one, other) => one - other)
-    right.innerHTML = `<p class="what"><button class="jump" data-at="${both.from}">${seconds(both.from)}</button> ${html(named(run, both.servers))} both lead, in terms ${one} and ${other}</p>
-      <p class="hint">Nothing was wrong in this run. That is allowed: the older leader reaches no majority any more, so it commits nothing, and follows as soon as it hears of the newer term. <span class="source">Raft, section 5.1</span></p>`
+    right.innerHTML = `<p class="what"><button class="jump" data-at="${both.from}">${seconds(both.from)}</button> ${html(named(run, both.servers))} are both leaders, in terms ${one} and ${other}</p>
+      <p class="hint">No violations were found. Raft allows this: the old leader can no longer reach a quorum, so it cannot commit new entries. It steps down as soon as it sees the higher term. <span class="source">Raft, section 5.1</span></p>`
   }
   at = scene.moments[cursor]?.at ?? scene.end
   const from = opening(scene.moments, at, GREAT_AT_FIRST)
@@ -131,11 +131,11 @@ function drawLogs(): void {
   const rows = logs.map((log, number) => {
     const server = members[number]!
     const band = scene.bands.findLast((one) => one.server === server && one.from <= at)
-    const what = up.get(server) === Up.Down ? 'down' : `${['follows', 'asks', 'leads'][band?.role ?? 0]!} ${band?.term ?? 0}`
+    const what = up.get(server) === Up.Down ? 'down' : `${['follower', 'candidate', 'leader'][band?.role ?? 0]!} t${band?.term ?? 0}`
     const slots = new Map(log.slots.map((slot) => [slot.index, slot]))
     const cells = indexes.map((index) => {
       const slot = slots.get(index)
-      if (!slot) return index <= log.base ? '<td><span class="slot compacted" title="in the snapshot">▪</span></td>' : '<td></td>'
+      if (!slot) return index <= log.base ? '<td><span class="slot compacted" title="compacted into the snapshot">▪</span></td>' : '<td></td>'
       const marks = [index <= log.applied ? 'committed' : '', wrong.has(index) ? 'clash' : ''].join(' ')
       return `<td><span class="slot ${termClass(slot.term)} ${marks}" title="index ${index}, term ${slot.term}: ${html(slot.text)}">${slot.term || '?'}<small>${html(slot.text.length > 6 ? `${slot.text.slice(0, 5)}…` : slot.text)}</small></span></td>`
     })
@@ -145,7 +145,7 @@ function drawLogs(): void {
   })
   const place = find<HTMLElement>('.logs .scroll')
   const known = at >= group.logsFrom
-  place.innerHTML = known && group.logs.length ? `<table>${head}${rows.join('')}</table>` : `<p class="soft">${group.logs.length ? `The logs are kept from ${seconds(group.logsFrom)} on.` : 'This run shows no log: nothing was proposed, or the logs are kept where no tool finds them.'}</p>`
+  place.innerHTML = known && group.logs.length ? `<table>${head}${rows.join('')}</table>` : `<p class="soft">${group.logs.length ? `Logs were recorded starting at ${seconds(group.logsFrom)}.` : 'No logs were recorded. Either nothing was proposed, or the recorder cannot access this implementation’s logs.'}</p>`
   const clash = place.querySelector<HTMLElement>('th.clash')
   place.scrollLeft = clash ? clash.offsetLeft - place.clientWidth / 2 : place.scrollWidth
 }
@@ -201,7 +201,7 @@ function zoom(by: number, around = at): void {
 function play(on: boolean): void {
   clearInterval(playing)
   playing = on ? setInterval(() => (cursor >= scene.moments.length - 1 ? play(false) : step(1, false)), PLAY_MS) : undefined
-  find('[data-go=play]').textContent = on ? 'stop' : 'play'
+  find('[data-go=play]').textContent = on ? 'Pause' : 'Play'
 }
 
 const doings: Record<string, (great: boolean) => void> = {

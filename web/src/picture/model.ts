@@ -94,7 +94,7 @@ export const upAt = (run: RunRecord, at: number): Map<number, Up> => {
 
 const cutsAt = (run: RunRecord, at: number): number[] => run.cuts.findLast(([when]) => when <= at)?.[1] ?? []
 
-/** Whom each server does not hear at a moment: `cut(source, target)` is lost on its way. */
+/** Whom each server cannot receive from at a moment: `cut(source, target)` is lost on its way. */
 export function cutAt(run: RunRecord, at: number): (source: number, target: number) => boolean {
   const lost = new Set<string>()
   const pairs = cutsAt(run, at)
@@ -119,17 +119,17 @@ export function sides(servers: readonly number[], cut: (source: number, target: 
 export function toldSides(run: RunRecord, servers: readonly number[], at: number): string {
   const cut = cutAt(run, at)
   const found = sides(servers, cut)
-  if (found?.length === 1) return 'everybody hears everybody'
+  if (found?.length === 1) return 'the network is fully connected'
   if (found) {
     const alone = found.filter((side) => side.length === 1).flat()
     const together = found.filter((side) => side.length > 1)
-    if (together.length === 1) return `${named(run, alone)} ${alone.length > 1 ? 'are each' : 'is'} cut off from the others`
-    if (!together.length) return 'nobody hears anybody'
-    return `the network is cut in ${found.length}: ${found.map((side) => side.map((one) => named(run, [one]).replace(/^server /, '')).join(' ')).join(' | ')}`
+    if (together.length === 1) return `${named(run, alone)} ${alone.length > 1 ? 'are each' : 'is'} partitioned from the others`
+    if (!together.length) return 'all servers are isolated'
+    return `the network is split into ${found.length} partitions: ${found.map((side) => side.map((one) => named(run, [one]).replace(/^server /, '')).join(' ')).join(' | ')}`
   }
   const lost = servers.flatMap((target) => {
     const from = servers.filter((source) => source !== target && cut(source, target))
-    return from.length ? [`${named(run, [target])} does not hear ${named(run, from).replace(/^servers? /, '')}`] : []
+    return from.length ? [`${named(run, [target])} cannot receive from ${named(run, from).replace(/^servers? /, '')}`] : []
   })
   return lost.slice(0, 3).join('; ') + (lost.length > 3 ? ' ...' : '')
 }
@@ -201,10 +201,10 @@ export function moments(run: RunRecord, group: GroupRecord): Moment[] {
     const who = named(run, [server])
     if (role === Role.Leader) {
       const granted = group.messages.filter((one) => one[2] === Kind.Vote && one[3] === server && one[5] === term && one[6] === End.Granted)
-      const by = granted.length ? `, with the votes of ${named(run, granted.map((one) => one[4])).replace(/^servers? /, '')}` : ''
-      tell(at, `${who} leads term ${term}${by}`, [server], true)
-    } else if (role === Role.Candidate) tell(at, `${who} asks for votes in term ${term}`, [server], false)
-    else if (was === Role.Leader) tell(at, `${who} leads no more${term > wasIn ? `: it has heard of term ${term}` : ''}`, [server], true)
+      const by = granted.length ? `, with votes from ${named(run, granted.map((one) => one[4])).replace(/^servers? /, '')}` : ''
+      tell(at, `${who} becomes leader in term ${term}${by}`, [server], true)
+    } else if (role === Role.Candidate) tell(at, `${who} requests votes in term ${term}`, [server], false)
+    else if (was === Role.Leader) tell(at, `${who} steps down${term > wasIn ? ` after seeing term ${term}` : ''}`, [server], true)
   }
 
   const ups = new Map<number, Up>()
@@ -212,11 +212,11 @@ export function moments(run: RunRecord, group: GroupRecord): Moment[] {
     const was = ups.get(server)
     ups.set(server, up)
     if (!inGroup.has(server) || was === undefined) continue
-    const what = up === Up.Down ? 'goes down' : up === Up.Paused ? 'stands still' : was === Up.Paused ? 'goes on' : 'starts again, from what it had saved'
+    const what = up === Up.Down ? 'goes down' : up === Up.Paused ? 'is paused' : was === Up.Paused ? 'resumes' : 'restarts from its persisted state'
     tell(at, `${named(run, [server])} ${what}`, [server], true)
   }
 
-  let told = 'everybody hears everybody'
+  let told = 'the network is fully connected'
   for (const [at] of run.cuts) {
     const now = toldSides(run, members, at)
     if (now !== told) tell(at, now, [], true)
@@ -229,13 +229,13 @@ export function moments(run: RunRecord, group: GroupRecord): Moment[] {
     const last = log.base + log.terms.length
     const who = named(run, [server])
     if (first <= last && first > base) {
-      tell(at, `${who} drops ${range(first, last)}${flat.length ? ', for what the leader has there' : ''}`, [server], true)
+      tell(at, `${who} truncates ${range(first, last)}${flat.length ? ' to match the leader’s log' : ''}`, [server], true)
     }
     const until = first + flat.length / 2 - 1
     if (flat.length) {
       const term = flat[flat.length - 2]!
       const leads = group.roles.findLast((change) => change[0] <= at && change[1] === server)?.[2] === Role.Leader
-      tell(at, leads ? `${who} takes ${commands(run, flat)} at ${range(first, until)}` : `${who} stores ${range(first, until)}, of term ${term}`, [server], false)
+      tell(at, leads ? `${who} appends ${commands(run, flat)} at ${range(first, until)}` : `${who} stores ${range(first, until)} from term ${term}`, [server], false)
     }
     const kept = log.terms.slice(Math.max(base - log.base, 0), Math.max(first - log.base - 1, 0))
     logs.set(server, { base, terms: [...kept, ...flat.filter((_, place) => place % 2 === 0)] })

@@ -24,7 +24,7 @@ export function Announcer() {
   }, [events, past])
 
   return (
-    <div className="unseen" role="status" aria-label="News">
+    <div className="unseen" role="status" aria-label="Notifications">
       {words}
     </div>
   )

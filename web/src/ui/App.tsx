@@ -37,12 +37,12 @@ export function App() {
   return (
     <Acting>
       <a className="skip" href="#main" onClick={skip}>
-        Skip to the content
+        Skip to content
       </a>
       <Header />
       <Banner />
       <main id="main" tabIndex={-1} className={lost && there ? 'stale' : undefined}>
-        {stranger && <h1 className="unseen">Who are you?</h1>}
+        {stranger && <h1 className="unseen">Authentication required</h1>}
         {stranger ? <Login /> : there || view === 'keys' ? <View /> : <Waiting />}
       </main>
       <Announcer />
@@ -61,8 +61,8 @@ function Waiting() {
   const lost = useKnown((state) => state.connection.state === 'lost')
   return (
     <div className="waiting">
-      <h1>{lost ? 'The node does not answer' : 'Looking at the cluster'}</h1>
-      <p className="soft">{lost ? 'It is tried again each second.' : 'One moment.'}</p>
+      <h1>{lost ? 'The node is not responding' : 'Connecting to the cluster'}</h1>
+      <p className="soft">{lost ? 'Retrying automatically.' : 'Loading…'}</p>
     </div>
   )
 }

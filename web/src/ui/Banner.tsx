@@ -13,13 +13,13 @@ export function Banner() {
   if (cluster === null || connection.state === 'stranger') return null
   const now = standing(cluster)
   return (
-    <div className={`banner banner-${now.tone}`} role="status" aria-label="The cluster">
+    <div className={`banner banner-${now.tone}`} role="status" aria-label="Cluster status">
       <Mark tone={now.tone} />
       <p>
         {now.text}
         {version !== null && (
           <>
-            . {cluster.by} runs version {version} now, and this page is of an older one: <a href="/">load it again</a>
+            . {cluster.by} now runs version {version}, so this page is out of date: <a href="/">reload</a>
           </>
         )}
       </p>
@@ -37,12 +37,12 @@ function Lost({ since, why }: { since: number; why: string }) {
       <Mark tone="bad" />
       <div>
         <p>
-          <strong>{by === null ? 'The node' : `${by}, the node of this page,`} does not answer</strong> since {at}. {why}{' '}
-          {by !== null && 'What you see is as it was then. '}This page comes back by itself.
+          <strong>{by === null ? 'The node' : `${by}, which serves this page,`} has been unreachable</strong> since {at}. {why}{' '}
+          {by !== null && 'The data below is from that time. '}The page reconnects automatically.
         </p>
         {others.length > 0 && (
           <p>
-            The others may be well: a page talks only to the node it came from, so open theirs:{' '}
+            The rest of the cluster may be healthy. This page connects to only one node, so try another:{' '}
             {others.map(([node, href]) => (
               <a key={node} href={href}>
                 {node}

@@ -11,7 +11,7 @@ type Series = { field: keyof Sample; name: string; colour: string; dash?: number
 const THROUGHPUT: readonly Series[] = [
   { field: 'reads', name: 'Reads', colour: '--series-a', fill: true },
   { field: 'writes', name: 'Writes', colour: '--series-b', fill: true },
-  { field: 'rejected', name: 'Turned away', colour: '--bad', dash: [2, 3] },
+  { field: 'rejected', name: 'Rejected', colour: '--bad', dash: [2, 3] },
 ]
 const LATENCY: readonly Series[] = [
   { field: 'readTail', name: 'Read p99', colour: '--series-a' },
@@ -23,10 +23,10 @@ const LATENCY: readonly Series[] = [
 export function Charts() {
   return (
     <>
-      <Panel title="Throughput" id="throughput" aside={<span className="soft small">operations a second</span>}>
-        <Chart what="Operations a second" series={THROUGHPUT} format={rate} least={10} />
+      <Panel title="Throughput" id="throughput" aside={<span className="soft small">operations per second</span>}>
+        <Chart what="Operations per second" series={THROUGHPUT} format={rate} least={10} />
       </Panel>
-      <Panel title="Latency" id="latency" aside={<span className="soft small">upper bounds, all nodes together</span>}>
+      <Panel title="Latency" id="latency" aside={<span className="soft small">upper bounds, across all nodes</span>}>
         <Chart what="Latency" series={LATENCY} format={milliseconds} least={1} />
       </Panel>
     </>
@@ -72,12 +72,12 @@ function Chart({ what, series, format, least }: ChartProps) {
   const summary = series
     .map(({ field, name }) => {
       const { most, last } = extent(history, field)
-      return `${name}: ${format(last)} now, ${format(most)} at most`
+      return `${name}: ${format(last)} now, peak ${format(most)}`
     })
     .join('; ')
   return (
     <figure className="chart">
-      <div ref={place} className="chart-place" role="img" aria-label={`${what} over the last minutes`} aria-describedby={id} />
+      <div ref={place} className="chart-place" role="img" aria-label={`${what} over the last few minutes`} aria-describedby={id} />
       <figcaption>
         <ul className="keys-of-chart" aria-hidden="true">
           {series.map((each) => (

@@ -11,7 +11,7 @@ export function ConfirmDelete({ title, remove, children }: { title: string; remo
           <Dialog className="dialog" role="alertdialog">
             {({ close }) => (
               <>
-                <Heading slot="title">Delete this key</Heading>
+                <Heading slot="title">Delete this key?</Heading>
                 <p className="mono break">{title}</p>
                 <p>{children}</p>
                 <div className="buttons">
@@ -19,7 +19,7 @@ export function ConfirmDelete({ title, remove, children }: { title: string; remo
                     Cancel
                   </Button>
                   <Button className="button danger" onPress={() => { close(); remove() }}>
-                    Delete it
+                    Delete key
                   </Button>
                 </div>
               </>

@@ -25,13 +25,13 @@ export function KeysWithCopies({ prefix, merged }: { prefix: Uint8Array; merged:
     write(async () => {
       const some = await keys.withCopies(prefix)
       setFound({ keys: some.keys, known: merged.length })
-      return `${plural(some.count, 'key')} with copies.`
+      return `${plural(some.count, 'key')} with siblings.`
     })
   const left = found?.keys.filter((key) => !merged.slice(found.known).includes(escaped(key))) ?? []
   return (
-    <section aria-label="Keys with copies" className="copies">
+    <section aria-label="Keys with siblings" className="copies">
       <Button className="button" isDisabled={busy} onPress={look}>
-        Find keys with copies
+        Find keys with siblings
       </Button>
       {(busy || outcome !== null) && <OutcomeView outcome={outcome} busy={busy} />}
       {left.map((key) => (
@@ -75,26 +75,26 @@ export function Copies({ name, merged }: { name: Uint8Array; merged: () => void 
       return 'Merged.'
     })
   return (
-    <Panel title={plural(found.copies.length, 'copy', 'copies')} id="copies">
-      <p className="soft">A node kept these values while others wrote the key, too.</p>
+    <Panel title={plural(found.copies.length, 'sibling')} id="copies">
+      <p className="soft">Siblings are conflicting values. A node accepted them as hinted writes while another client also wrote the key.</p>
       {found.copies.includes(null) && (
-        <p>A delete of this key conflicted with another write and was not applied. To apply it, drop the copies and delete the key.</p>
+        <p>A delete of this key conflicted with another write and was not applied. To apply it, discard the siblings and delete the key.</p>
       )}
       {values.map(draftOf).map((copy, at) => (
         <div className="value" key={at}>
           <div className="value-head">
-            <h3>Copy {at + 1}</h3>
+            <h3>Sibling {at + 1}</h3>
             <Button className="button" onPress={() => setDraft(copy)}>
-              Take copy {at + 1}
+              Use sibling {at + 1}
             </Button>
           </div>
-          <Area label={`Copy ${at + 1}, as ${copy.form}`} value={copy.content} />
+          <Area label={`Sibling ${at + 1}, as ${copy.form}`} value={copy.content} />
         </div>
       ))}
       <ValueField draft={shown} change={setDraft} wrong={wrong} whose="Merged" />
       <div className="buttons">
         <Button className="button danger quiet" isDisabled={busy} onPress={() => merge(null)}>
-          Drop the copies
+          Discard siblings
         </Button>
         <span className="spring" />
         <Button className="button primary" isDisabled={busy || wrong !== null} onPress={() => typeof value !== 'string' && merge(value)}>

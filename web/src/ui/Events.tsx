@@ -18,7 +18,7 @@ export function Events() {
         <div className="filters">
           <ToggleButtonGroup
             className="toggles"
-            aria-label="Kinds"
+            aria-label="Event types"
             selectionMode="multiple"
             selectedKeys={filters}
             onSelectionChange={(keys) => setFilters(new Set([...keys].map(String)))}
@@ -30,11 +30,11 @@ export function Events() {
             ))}
           </ToggleButtonGroup>
           <SearchField className="search" value={words} onChange={setWords}>
-            <Label className="unseen">Words in the event</Label>
-            <Input placeholder="Words, such as n2 or group 1" />
+            <Label className="unseen">Search events</Label>
+            <Input placeholder="Search, e.g. n2 or group 1" />
           </SearchField>
         </div>
-        {shown.length === 0 ? <p className="soft">No such event yet.</p> : <EventList events={shown} />}
+        {shown.length === 0 ? <p className="soft">No matching events.</p> : <EventList events={shown} />}
       </Panel>
     </>
   )

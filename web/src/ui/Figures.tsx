@@ -8,11 +8,11 @@ export function Figures() {
   const known = now.nodes.some((node) => node.reads_per_second !== null)
   const { rates } = now
   const figures: [string, string, string][] = [
-    ['Reads', known ? rate(rates.reads_per_second) : '–', 'a second'],
-    ['Writes', known ? rate(rates.writes_per_second) : '–', 'a second'],
+    ['Reads', known ? rate(rates.reads_per_second) : '–', 'per second'],
+    ['Writes', known ? rate(rates.writes_per_second) : '–', 'per second'],
     ['Read p99', milliseconds(rates.read_ms.p99), `(p50 ${milliseconds(rates.read_ms.p50)})`],
     ['Write p99', milliseconds(rates.write_ms.p99), `(p50 ${milliseconds(rates.write_ms.p50)})`],
-    ['Turned away', known ? rate(rates.rejected_per_second) : '–', 'a second'],
+    ['Rejected', known ? rate(rates.rejected_per_second) : '–', 'per second'],
     ['Shards', count(now.config.shards), moving > 0 ? `(${moving} migrating)` : `in configuration ${now.config.number}`],
   ]
   return (

@@ -45,7 +45,7 @@ export function FileView({ name, heard, gone }: FileProps) {
       setTimeout(() => URL.revokeObjectURL(href), BLOB_KEPT_MS)
     } catch (error) {
       if (!(error instanceof Refused)) throw error
-      say({ tone: 'bad', words: `Not downloaded: ${error.message}` })
+      say({ tone: 'bad', words: `Download failed: ${error.message}` })
     } finally {
       setDownloading(false)
     }

@@ -14,7 +14,7 @@ export function GroupTable() {
   const now = useKnown((state) => state.cluster)!
   const shards = shardsByGroup(now)
   return (
-    <Scroller label="Groups and their replicas, a table" tall>
+    <Scroller label="Table of groups and replicas" tall>
       <table className="groups">
         <thead>
           <tr>
@@ -66,7 +66,7 @@ function State({ group, nodes }: { group: GroupDocument; nodes: readonly NodeDoc
 function Replica({ group, node }: { group: GroupDocument; node: NodeDocument }) {
   const cell = cellOf(group, node)
   if (cell.kind === 'none') return <span className="soft">–</span>
-  if (cell.kind === 'silent') return <span className="role role-silent">silent</span>
+  if (cell.kind === 'silent') return <span className="role role-silent">unreachable</span>
   const { replica, role } = cell
   return (
     <div className="replica" title={`term ${replica.term}, log ${bytes(replica.log_bytes)}`}>
@@ -91,8 +91,8 @@ const GroupMenu = memo(function GroupMenu({ gid, takesPart }: { gid: number; tak
   const live = useKnown((state) => state.connection.state === 'live')
   const items = [
     { id: 'transfer', name: 'Transfer leadership…' },
-    ...(gid > 0 && takesPart ? [{ id: 'move', name: 'Move a shard to it…' }, { id: 'leave', name: 'Let it leave…' }] : []),
-    ...(gid > 0 && !takesPart ? [{ id: 'join', name: 'Let it join again…' }] : []),
+    ...(gid > 0 && takesPart ? [{ id: 'move', name: 'Move a shard to this group…' }, { id: 'leave', name: 'Remove from configuration…' }] : []),
+    ...(gid > 0 && !takesPart ? [{ id: 'join', name: 'Add to configuration…' }] : []),
   ]
   return (
     <MenuTrigger>

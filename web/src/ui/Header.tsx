@@ -42,10 +42,10 @@ function Link() {
   const by = useKnown((state) => state.cluster?.by ?? null)
   const words = {
     connecting: 'connecting',
-    live: by === null ? 'live' : `live, as ${by} sees it`,
-    resting: 'resting',
+    live: by === null ? 'connected' : `connected to ${by}`,
+    resting: 'paused',
     stranger: 'not logged in',
-    lost: `${by ?? 'the node'} is lost`,
+    lost: `disconnected from ${by ?? 'the node'}`,
   }[connection.state]
   return (
     <span className={`link link-${connection.state}`} role="status">
@@ -65,11 +65,11 @@ function ActionsMenu() {
         Actions
       </Button>
       <Popover className="popover" placement="bottom end">
-        <Menu className="menu" aria-label="Operator’s actions" onAction={(key) => act(String(key) as 'move')}>
+        <Menu className="menu" aria-label="Operator actions" onAction={(key) => act(String(key) as 'move')}>
           <MenuItem id="move">Move a shard…</MenuItem>
           <MenuItem id="transfer">Transfer leadership…</MenuItem>
-          <MenuItem id="join">Let a group join…</MenuItem>
-          <MenuItem id="leave">Let a group leave…</MenuItem>
+          <MenuItem id="join">Add a group…</MenuItem>
+          <MenuItem id="leave">Remove a group…</MenuItem>
         </Menu>
       </Popover>
     </MenuTrigger>
@@ -86,13 +86,13 @@ function Logout() {
   )
 }
 
-const SCHEMES: Record<Scheme, string> = { system: 'As the system', light: 'Light', dark: 'Dark' }
+const SCHEMES: Record<Scheme, string> = { system: 'System', light: 'Light', dark: 'Dark' }
 
 function SchemeMenu() {
   const scheme = useScheme()
   return (
     <MenuTrigger>
-      <Button className="button icon" aria-label={`Colours: ${SCHEMES[scheme].toLowerCase()}`}>
+      <Button className="button icon" aria-label={`Theme: ${SCHEMES[scheme].toLowerCase()}`}>
         <svg viewBox="0 0 16 16" width="16" height="16" aria-hidden="true">
           <circle cx="8" cy="8" r="6.25" fill="none" stroke="currentColor" strokeWidth="1.5" />
           <path d="M8 1.75a6.25 6.25 0 0 1 0 12.5z" fill="currentColor" />
@@ -101,7 +101,7 @@ function SchemeMenu() {
       <Popover className="popover" placement="bottom end">
         <Menu
           className="menu"
-          aria-label="Colours"
+          aria-label="Theme"
           selectionMode="single"
           selectedKeys={[scheme]}
           onAction={(key) => choose(key as Scheme)}

@@ -79,7 +79,7 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
       <Panel title={title} id="key" className="key-panel">
         {read === null ? (
           <p className="soft" role="status">
-            The key is absent.
+            The key does not exist.
           </p>
         ) : (
           outcome === null && <div className="outcome" role="status"><UnderWay /></div>
@@ -119,7 +119,7 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
         if (sent === 'keep') refreshTtl()
         else setTtl(readNow(sent))
         again()
-        return `Written: version ${version}.`
+        return `Saved: version ${version}.`
       } catch (error) {
         if (error instanceof Refused && error.status === 412) await compare()
         throw error
@@ -155,34 +155,34 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
       className="key-panel"
       aside={
         <Button className="button" onPress={() => ifDropped(() => { say(null); void load() })}>
-          Read again
+          Reload
         </Button>
       }
     >
       <Facts name={name} value={read} ttl={ttl} />
       {newer && (
         <p className="soft" role="status">
-          <Mark tone="warn" /> It has changed since you read it. Saving shows you both.
+          <Mark tone="warn" /> The key has changed since you opened it. Save to compare the two values.
         </p>
       )}
       <form onSubmit={save}>
         <div className={theirs === null ? undefined : 'both'}>
-          <ValueField draft={draft} change={setDraft} wrong={wrong} {...(theirs === null ? {} : { whose: 'Yours, not saved' })} />
+          <ValueField draft={draft} change={setDraft} wrong={wrong} {...(theirs === null ? {} : { whose: 'Your value (unsaved)' })} />
           {theirs !== null && <Theirs value={theirs} take={() => { setDraft(draftOf(theirs.value)); setTheirs(null); say(null) }} />}
         </div>
         {isGone && <TtlField label="TTL" value={newTtl} onChange={setNewTtl} hint="Saving recreates the key. Without a TTL it never expires." />}
         <Checkbox className="check" isSelected={only} onChange={setOnly}>
           <span className="check-box" aria-hidden="true" />
-          {isGone ? 'Only if it is still absent' : `Only if it is still at version ${read.version}`}
+          {isGone ? 'Only if the key still does not exist' : `Only if the key is still at version ${read.version}`}
         </Checkbox>
         <div className="buttons">
           <ConfirmDelete title={title} remove={remove}>
-            {condition === null ? 'The key is deleted whatever its version.' : `The key is deleted if it is still at version ${condition}.`}{' '}
+            {condition === null ? 'The key is deleted regardless of its version.' : `The key is deleted if it is still at version ${condition}.`}{' '}
             If you create it again, its versions continue from a higher number.
           </ConfirmDelete>
           <span className="spring" />
           <Button type="submit" className="button primary" isDisabled={wrong !== null || typeof recreatedTtl === 'string' || (!isChanged && theirs === null)}>
-            {busy ? 'One moment…' : theirs === null ? 'Save' : 'Save yours'}
+            {busy ? 'Working…' : theirs === null ? 'Save' : 'Save your value'}
           </Button>
         </div>
       </form>
@@ -204,14 +204,14 @@ function Theirs({ value, take }: { value: keys.Value; take: () => void }) {
   return (
     <div className="value">
       <div className="value-head">
-        <h3>{isGone ? 'The key has expired or was deleted' : `Theirs, version ${value.version}`}</h3>
+        <h3>{isGone ? 'The key has expired or was deleted' : `Current value, version ${value.version}`}</h3>
         {!isGone && (
           <Button className="button" onPress={take}>
-            Take theirs
+            Use current value
           </Button>
         )}
       </div>
-      {!isGone && <Area label={`Theirs, as ${form}`} value={content} />}
+      {!isGone && <Area label={`Stored, as ${form}`} value={content} />}
     </div>
   )
 }
@@ -268,7 +268,7 @@ function Append({ append, busy }: { append: (piece: Uint8Array) => void; busy: b
 function Hex({ value }: { value: Uint8Array }) {
   const lines = hexLines(value, HEX_BYTES_MAX)
   return (
-    <section aria-label="The value’s bytes">
+    <section aria-label="Value bytes">
       <h3>Bytes</h3>
       <div className="scroller hex" role="region" aria-label="Hex dump" tabIndex={0}>
         <table className="mono">
@@ -290,7 +290,7 @@ function Hex({ value }: { value: Uint8Array }) {
           </tbody>
         </table>
       </div>
-      {value.length > HEX_BYTES_MAX && <p className="soft small">The first {size(HEX_BYTES_MAX)} of {size(value.length)}.</p>}
+      {value.length > HEX_BYTES_MAX && <p className="soft small">Showing the first {size(HEX_BYTES_MAX)} of {size(value.length)}.</p>}
     </section>
   )
 }

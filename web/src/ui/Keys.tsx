@@ -144,7 +144,7 @@ function Browser({ readable }: { readable: readonly string[] }) {
         }
       >
         <form className="find" role="search" onSubmit={search}>
-          <Field label="Begins with" value={prefix} onChange={setPrefix} placeholder="any key" wrong={wrong} mono />
+          <Field label="Key prefix" value={prefix} onChange={setPrefix} placeholder="all keys" wrong={wrong} mono />
           <Button type="submit" className="button">
             List
           </Button>
@@ -170,7 +170,7 @@ function Browser({ readable }: { readable: readonly string[] }) {
             Previous
           </Button>
           <span className="soft small" role="status">
-            {busy ? 'Looking…' : page === null ? '' : page.rows.length === 0 ? 'No such key' : `Page ${tokens.length}, ${plural(page.rows.length, 'key')}`}
+            {busy ? 'Loading…' : page === null ? '' : page.rows.length === 0 ? 'No matching keys' : `Page ${tokens.length}, ${plural(page.rows.length, 'key')}`}
           </span>
           <Button className="button" isDisabled={!page?.token} onPress={() => setTokens([...tokens, page?.token ?? null])}>
             Next
@@ -192,7 +192,7 @@ function KeyList({ page, shown, heard }: { page: keys.Page; shown: Open; heard: 
   return (
     <ListBox
       className="key-list"
-      aria-label="Keys found"
+      aria-label="Matching keys"
       selectionMode="single"
       selectedKeys={shown.kind === 'key' ? [escaped(shown.key)] : []}
       onSelectionChange={(chosen) => {
@@ -240,10 +240,10 @@ function Side({ shown, again, heard, merges, merged }: SideProps) {
   return (
     <div ref={place} className={shown.kind === 'nothing' ? undefined : 'opened'}>
       {shown.kind === 'nothing' && (
-        <Panel title="A key" id="key">
+        <Panel title="No key selected" id="key">
           <p className="soft">
-            Choose a key from the list, or make a new one. What is no text is shown as bytes: <code>\x00</code> in a key, a hex dump
-            for a value.
+            Select a key from the list or create one. Binary data is shown as escapes such as <code>\x00</code> in keys, and as a hex
+            dump in values.
           </p>
         </Panel>
       )}

@@ -8,11 +8,11 @@ export function Leaving() {
     <ModalOverlay className="overlay" isOpen={question !== null} onOpenChange={(open) => !open && question?.keep()} isDismissable>
       <Modal className="modal">
         <Dialog className="dialog" role="alertdialog">
-          <Heading slot="title">Your changes are not saved</Heading>
-          <p>If you go on, they are gone.</p>
+          <Heading slot="title">You have unsaved changes</Heading>
+          <p>If you continue, your changes will be lost.</p>
           <div className="buttons">
             <Button className="button danger" onPress={() => question?.drop()}>
-              Drop them
+              Discard changes
             </Button>
             <Button className="button primary" autoFocus onPress={() => question?.keep()}>
               Keep editing

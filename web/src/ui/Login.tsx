@@ -27,8 +27,8 @@ export function Login() {
   return (
     <Panel title="Log in" id="login" className="key-panel">
       <form onSubmit={(event) => void submit(event)}>
-        <p className="soft">This cluster asks who you are.</p>
-        <Field label="Name" value={name} onChange={setName} />
+        <p className="soft">This cluster requires authentication.</p>
+        <Field label="Username" value={name} onChange={setName} />
         <Field label="Password or token" type="password" value={secret} onChange={setSecret} />
         {refused !== null && (
           <p className="refused" role="alert">
@@ -37,7 +37,7 @@ export function Login() {
         )}
         <div className="buttons">
           <Button type="submit" className="button primary" isDisabled={name.trim() === '' || secret === ''}>
-            {busy ? 'One moment…' : 'Log in'}
+            {busy ? 'Working…' : 'Log in'}
           </Button>
         </div>
       </form>

@@ -3,10 +3,10 @@ import { bytes, duration, timeOfDay } from '../model/format'
 import { DONE, type Move, sentence, STEPS } from '../model/moves'
 import { GroupName } from './parts'
 
-/** Moves under way, phase by phase. */
+/** Migrations in progress, phase by phase. */
 export function MoveList({ moves, brief = false }: { moves: readonly Move[]; brief?: boolean }) {
   return (
-    <ul className="moves" aria-label="Moves under way">
+    <ul className="moves" aria-label="Migrations in progress">
       {moves.map((move) => (
         <li key={move.shard} className="move" data-step={STEPS[move.step]?.name}>
           <Title move={move} />
@@ -60,9 +60,9 @@ const capital = (text: string) => text.charAt(0).toUpperCase() + text.slice(1)
 function remaining(move: Move): string {
   const what = capital(STEPS[move.step]?.what ?? '')
   if (move.step !== 1 || move.bytesCopied === 0) return `${what}.`
-  const done = `about ${bytes(move.bytesCopied)} so far at ${bytes(move.bytesPerSecond)}/s`
+  const done = `about ${bytes(move.bytesCopied)} copied at ${bytes(move.bytesPerSecond)}/s`
   if (move.bytesLeft === 0 || move.bytesPerSecond === 0) return `${what}; ${done}.`
-  return `${what}; ${done}, ${bytes(move.bytesLeft)} left, some ${duration(Math.ceil(move.bytesLeft / move.bytesPerSecond))}.`
+  return `${what}; ${done}, ${bytes(move.bytesLeft)} remaining (about ${duration(Math.ceil(move.bytesLeft / move.bytesPerSecond))}).`
 }
 
 /** Moves that ended while this page watched, the newest first. */
@@ -84,5 +84,5 @@ export function PastMoves({ moves }: { moves: readonly Move[] }) {
 
 function took(move: Move): string {
   const seconds = (Date.parse(move.endedAt ?? '') - Date.parse(move.startedAt)) / 1000
-  return seconds < 0.3 ? 'at once' : `in ${duration(Math.round(seconds * 10) / 10)}`
+  return seconds < 0.3 ? 'immediately' : `in ${duration(Math.round(seconds * 10) / 10)}`
 }

@@ -36,18 +36,18 @@ export function NewKey({ made, cancel }: { made: (key: Uint8Array) => void; canc
         await keys.put(key, value, only ? keys.ABSENT : null, ttl ?? (only ? null : await preserved()), request)
       } catch (error) {
         if (error instanceof Refused && error.status === 412) {
-          throw new Refused(409, error.name, 'the key is there already: open it from the list, or take the mark away.', 'not-done')
+          throw new Refused(409, error.name, 'the key already exists. Open it from the list, or clear the checkbox to overwrite it.', 'not-done')
         }
         throw error
       }
       made(key)
-      return 'Written.'
+      return 'Saved.'
     })
   }
   return (
     <Panel title="New key" id="key" className="key-panel">
       <form onSubmit={submit}>
-        <Field label="Key" value={name} onChange={setName} wrong={wrongKey} hint="A byte that is no text: \x00; a backslash: \\" mono />
+        <Field label="Key" value={name} onChange={setName} wrong={wrongKey} hint="Use \xNN for a binary byte and \\ for a backslash." mono />
         <ValueField draft={draft} change={setDraft} wrong={wrong} />
         <TtlField
           label="TTL"
@@ -57,14 +57,14 @@ export function NewKey({ made, cancel }: { made: (key: Uint8Array) => void; canc
         />
         <Checkbox className="check" isSelected={only} onChange={setOnly}>
           <span className="check-box" aria-hidden="true" />
-          Only if the key is absent
+          Only if the key does not exist
         </Checkbox>
         <div className="buttons">
           <Button className="button" onPress={cancel}>
             Cancel
           </Button>
           <Button type="submit" className="button primary" isDisabled={name === '' || wrongKey !== null || wrong !== null || typeof ttl === 'string'}>
-            {busy ? 'One moment…' : 'Write'}
+            {busy ? 'Working…' : 'Write'}
           </Button>
         </div>
       </form>

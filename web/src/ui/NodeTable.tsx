@@ -7,19 +7,19 @@ import { useKnown } from './store'
 export function NodeTable({ nodes, by }: { nodes: readonly NodeDocument[]; by: string }) {
   const addresses = useKnown((state) => state.addresses)
   return (
-    <Scroller label="Nodes, a table">
+    <Scroller label="Table of nodes">
       <table className="nodes">
         <thead>
           <tr>
             <th scope="col">Node</th>
             <th scope="col">Health</th>
-            <th scope="col">Leads</th>
+            <th scope="col">Leader of</th>
             <th scope="col" className="number">Reads/s</th>
             <th scope="col" className="number">Writes/s</th>
-            <th scope="col" className="number"><abbr title="99 of 100 reads took no longer">Read p99</abbr></th>
-            <th scope="col" className="number"><abbr title="99 of 100 writes took no longer">Write p99</abbr></th>
-            <th scope="col" className="number"><abbr title="operations that wait for their answer now">Waiting</abbr></th>
-            <th scope="col" className="number">Up</th>
+            <th scope="col" className="number"><abbr title="99th percentile of read latency">Read p99</abbr></th>
+            <th scope="col" className="number"><abbr title="99th percentile of write latency">Write p99</abbr></th>
+            <th scope="col" className="number"><abbr title="Operations waiting for a response">Pending</abbr></th>
+            <th scope="col" className="number">Uptime</th>
           </tr>
         </thead>
         <tbody>
@@ -40,7 +40,7 @@ function Row({ node, own, http }: { node: NodeDocument; own: boolean; http: stri
     <tr className={node.state === 'silent' ? 'row-bad' : undefined}>
       <th scope="row">
         {own || http === undefined ? node.node : <a href={`${location.protocol}//${http}/`}>{node.node}</a>}
-        {own && <span className="soft small"> this page</span>}
+        {own && <span className="soft small"> this node</span>}
       </th>
       <td>
         <BadgeView badge={nodeBadge(node)} />

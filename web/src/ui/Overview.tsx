@@ -25,7 +25,7 @@ export function Overview() {
           <Panel title="Groups" id="groups">
             <GroupTable />
           </Panel>
-          <Panel title="Shards" id="shards" aside={<a href={hrefOf('shards')}>Watch and move</a>}>
+          <Panel title="Shards" id="shards" aside={<a href={hrefOf('shards')}>Manage shards</a>}>
             <ShardMap label="Shards by group" />
             <Legend />
             {active.length > 0 && <MoveList moves={active.slice(0, 3)} brief />}

@@ -114,10 +114,10 @@ const KEYS = ['id', 'shard', 'owner', 'phase', 'from', 'share', 'here', 'selecte
 
 export function nameOf({ shard, owner, phase }: Pick<ShardDocument, 'shard' | 'owner' | 'phase'>, from: number | null): string {
   const name = `Shard ${shard}`
-  if (from !== null) return `${name}, on the move from group ${from} to group ${owner}`
-  if (owner === null) return `${name}, nobody’s`
+  if (from !== null) return `${name}, migrating from group ${from} to group ${owner}`
+  if (owner === null) return `${name}, unassigned`
   const place = `${name}, group ${owner}`
-  return phase === 'unknown' ? `${place}, not known: no leader says anything` : place
+  return phase === 'unknown' ? `${place}, state unknown: not reported by any leader` : place
 }
 
 const LEGEND_MAX = 12
@@ -126,13 +126,13 @@ export function Legend() {
   const now = useKnown((state) => state.cluster)!
   const groups = [...shardsByGroup(now)]
   return (
-    <ul className="legend" aria-label="Groups by colour">
+    <ul className="legend" aria-label="Group colors">
       {groups.slice(0, LEGEND_MAX).map(([gid, shards]) => (
         <li key={gid ?? 'nobody'}>
           <GroupName gid={gid} /> <span className="soft">{plural(shards.length, 'shard')}</span>
         </li>
       ))}
-      {groups.length > LEGEND_MAX && <li className="soft">and {groups.length - LEGEND_MAX} more; colours come again after ten</li>}
+      {groups.length > LEGEND_MAX && <li className="soft">and {groups.length - LEGEND_MAX} more; colors repeat every 10 groups</li>}
     </ul>
   )
 }

@@ -21,28 +21,28 @@ export function Shards() {
       <h1 className="unseen">Shards</h1>
       <div className="shards-view">
         <Panel title={`${now.config.shards} shards, configuration ${now.config.number}`} id="map">
-          <ShardMap label="Shards by group: choose one to see more" selected={selected} onSelect={select} />
+          <ShardMap label="Shards by group: select one for details" selected={selected} onSelect={select} />
           <Legend />
           {shard === undefined ? (
-            <p className="soft small">Choose a shard to see where it is, and to move it.</p>
+            <p className="soft small">Select a shard to see its location or move it.</p>
           ) : (
             <Detail shard={shard} />
           )}
         </Panel>
         <div className="stack">
-          <Panel title="Moves" id="moves">
+          <Panel title="Migrations" id="moves">
             {moves.active.length === 0 && (
               <p className="soft small">
-                Nothing moves. A move is seen here phase by phase: the rows are copied while the old group serves, then what
-                changed, then the shard is frozen for the last piece, and the new group serves.
+                No migrations are in progress. A migration copies the data while the source group keeps serving, catches up on new
+                writes, and freezes the shard briefly for the final changes. The destination group then serves the shard.
               </p>
             )}
             {moves.active.length > 0 && <MoveList moves={moves.active.slice(0, MOVES_MAX)} />}
             {moves.active.length > MOVES_MAX && <p className="soft small">And {moves.active.length - MOVES_MAX} more.</p>}
             {moves.past.length > 0 && (
               <>
-                <h3>Done</h3>
-                <Scroller label="Moves that are done" tall>
+                <h3>Completed</h3>
+                <Scroller label="Completed migrations" tall>
                   <PastMoves moves={moves.past} />
                 </Scroller>
               </>
@@ -80,7 +80,7 @@ function Detail({ shard }: { shard: ShardDocument }) {
         </p>
         <p className="soft small">
           {shard.holders.length === 0
-            ? 'No leader says that it has it.'
+            ? 'No group leader reports this shard.'
             : shard.holders.map((held) => `group ${held.gid}: ${held.phase}${held.progress === '' ? '' : ` (${held.progress})`}`).join(', ')}
         </p>
       </div>

@@ -15,7 +15,7 @@ export function ValueField({ draft, change, wrong, whose }: ValueProps) {
       {whose !== undefined && <h3>{whose}</h3>}
       <ToggleButtonGroup
         className="toggles"
-        aria-label="The value’s form"
+        aria-label="Value encoding"
         selectionMode="single"
         disallowEmptySelection
         selectedKeys={[draft.form]}
@@ -34,7 +34,7 @@ export function ValueField({ draft, change, wrong, whose }: ValueProps) {
         value={draft.content}
         onChange={(content) => change({ ...draft, content })}
         wrong={wrong}
-        {...(hint !== null ? { hint } : asText ? {} : { hint: 'It is no text (UTF-8), so it is edited as base64.' })}
+        {...(hint !== null ? { hint } : asText ? {} : { hint: 'The value is not UTF-8 text, so it is edited as base64.' })}
       />
     </div>
   )

@@ -157,7 +157,7 @@ function Form({ kind, given, close, say }: FormProps) {
         {missing !== null && <p className="soft">{missing}</p>}
         {refused !== null && (
           <p className="refused" role="alert">
-            <Mark tone="bad" /> {refused.sure === 'not-done' ? 'Not done: ' : 'It may have been done: '}
+            <Mark tone="bad" /> {refused.sure === 'not-done' ? 'Not applied: ' : 'Outcome unknown: '}
             {refused.message}
           </p>
         )}
@@ -170,7 +170,7 @@ function Form({ kind, given, close, say }: FormProps) {
             className={told.danger ? 'button danger' : 'button primary'}
             isDisabled={missing !== null}
           >
-            {busy ? 'One moment…' : told.verb}
+            {busy ? 'Working…' : told.verb}
           </Button>
         </div>
       </form>
@@ -186,12 +186,12 @@ function Fields({ action, now, change }: FieldsProps) {
     case 'move': {
       const shards = now.shards.map(({ shard, owner }) => ({
         value: String(shard),
-        text: owner === null ? `Shard ${shard}, nobody’s` : `Shard ${shard}, of group ${owner}`,
+        text: owner === null ? `Shard ${shard} (unassigned)` : `Shard ${shard} (group ${owner})`,
       }))
       return (
         <div className="fields">
           <Select label="Shard" value={String(action.shard)} options={shards} onChange={(v) => change({ ...action, shard: Number(v) })} />
-          <Select label="To" value={String(action.gid)} options={stores} onChange={(v) => change({ ...action, gid: Number(v) })} />
+          <Select label="To group" value={String(action.gid)} options={stores} onChange={(v) => change({ ...action, gid: Number(v) })} />
         </div>
       )
     }
@@ -228,7 +228,7 @@ function Fields({ action, now, change }: FieldsProps) {
             onChange={(v) => change({ ...action, gid: Math.max(1, Math.trunc(Number(v)) || 1) })}
           />
           <CheckboxGroup className="checks" value={action.nodes} onChange={(nodes) => change({ ...action, nodes })}>
-            <Label>On the nodes, the first is where it is born</Label>
+            <Label>Nodes (the first one bootstraps the group)</Label>
             <div className="checks-row">
               {now.nodes.map((node) => (
                 <Checkbox key={node.node} value={node.node} className="check">

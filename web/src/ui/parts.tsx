@@ -49,7 +49,7 @@ export function GroupName({ gid }: { gid: number | null }) {
   return (
     <span className="group-name">
       <Swatch gid={gid} />
-      {gid === null ? 'Nobody' : groupName(gid)}
+      {gid === null ? 'Unassigned' : groupName(gid)}
     </span>
   )
 }

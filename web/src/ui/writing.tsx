@@ -25,10 +25,10 @@ export function useWrite() {
           const again = () => write(send, name)
           setOutcome(
             error.status === 412 && error.name !== 'expired'
-              ? { tone: 'warn', words: 'Not done: somebody else was faster, the key has another version now.' }
+              ? { tone: 'warn', words: 'Not applied: another client modified the key first, so its version has changed.' }
               : error.sure === 'unknown'
-                ? { tone: 'warn', words: `It may have been done. ${error.message}`, again }
-                : { tone: 'bad', words: `Not done: ${error.message}`, ...(![403, 404, 412].includes(error.status) && { again }) },
+                ? { tone: 'warn', words: `Outcome unknown: ${error.message}`, again }
+                : { tone: 'bad', words: `Not applied: ${error.message}`, ...(![403, 404, 412].includes(error.status) && { again }) },
           )
         },
       )
@@ -48,7 +48,7 @@ export function OutcomeView({ outcome, busy }: { outcome: Outcome; busy: boolean
             {outcome.words}{' '}
             {outcome.again !== undefined && (
               <Button className="button" onPress={outcome.again}>
-                Send the same request again
+                Retry request
               </Button>
             )}
           </span>
@@ -72,8 +72,8 @@ export function UnderWay() {
       <span className="turning" aria-hidden="true" />
       <span>
         {seconds < LATE_SECONDS
-          ? 'One moment…'
-          : 'No answer yet. While a group has no leader, nobody can give one; the node tries for 10 seconds.'}
+          ? 'Working…'
+          : 'No response yet. A group cannot respond while it has no leader. The node retries for 10 seconds.'}
       </span>
     </p>
   )
