@@ -1,6 +1,6 @@
 #!/bin/sh
-# What `make ci-web` runs, each section even if one before it failed: the built files must be what the
-# sources give, byte for byte, and shipped; types, unit tests, and the page in a real browser.
+# The script behind `make ci-web`. It checks types, runs the unit and browser tests, and verifies that the
+# committed assets match a fresh build and are in the wheel. Later sections run even if an earlier one fails.
 cd "$(dirname "$0")" || exit 2
 python=../.venv/bin/python
 chromium=${CHROMIUM:-/usr/bin/chromium}
@@ -29,7 +29,7 @@ tools() {
     npm ci --no-fund --no-audit --loglevel=error
 }
 
-# A lock file that names where packages came from would bind every user to that place.
+# "resolved" URLs in the lock file would tie every user to one registry.
 lock() {
     ! grep -n '"resolved"' package-lock.json
 }
@@ -51,7 +51,7 @@ size() {
     [ "$bytes" -le 400000 ]
 }
 
-# The files must be in the wheel: users have no Node.
+# The wheel must include the built assets, because users may not have Node.js.
 wheel() {
     into=$(mktemp -d)
     $python -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$into" .. &&

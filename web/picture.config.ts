@@ -1,6 +1,6 @@
 import { defineConfig } from 'vite'
 
-// The page of a run of the labs: one script and one style, which Python puts into a file of their own.
+// Builds the run viewer as one script and one stylesheet, which Python inlines into a standalone HTML file.
 export default defineConfig({
   publicDir: false,
   build: {

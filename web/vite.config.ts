@@ -1,7 +1,7 @@
 import react from '@vitejs/plugin-react'
 import { defineConfig } from 'vitest/config'
 
-// `npm run dev` shows the page with the data of a node that runs: SHARDKV=http://127.0.0.1:7402
+// `npm run dev` proxies API requests to a running node, for example SHARDKV=http://127.0.0.1:7402.
 const node = process.env.SHARDKV ?? 'http://127.0.0.1:7402'
 const routes = ['/kv', '/append', '/ttl', '/files', '/copies', '/whoami', '/watch', '/cluster', '/events', '/readyz', '/status', '/docs', '/openapi.json']
 
@@ -11,8 +11,8 @@ export default defineConfig({
     outDir: '../shardkv/http/static',
     emptyOutDir: true,
     modulePreload: { polyfill: false },
-    assetsInlineLimit: 0, // the page's policy lets it load files of its own node only
-    chunkSizeWarningLimit: 700, // all of it is at most 400 kB gzipped, which ci.sh checks
+    assetsInlineLimit: 0, // the Content Security Policy allows only same-origin files
+    chunkSizeWarningLimit: 700, // ci.sh limits the whole build to 400 kB gzipped
   },
   server: { proxy: Object.fromEntries(routes.map((route) => [route, { target: node, changeOrigin: true, headers: { origin: node } }])) },
   test: { include: ['test/**/*.test.ts'] },

@@ -1,4 +1,4 @@
-// Chromium of the system, headless; and what every page must hold whatever is shown on it.
+// Launches the system's Chromium in headless mode, and provides checks that apply to every page.
 
 import { mkdirSync, readFileSync } from 'node:fs'
 import { createRequire } from 'node:module'
@@ -8,7 +8,7 @@ import { expect } from 'vitest'
 
 const AXE = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8')
 const OUTPUT = join(import.meta.dirname, 'output')
-export const PATIENCE_MS = 45_000 // for what takes a second on an idle machine
+export const PATIENCE_MS = 45_000 // for steps that take a second on an idle machine
 
 export async function launched(): Promise<Browser> {
   mkdirSync(OUTPUT, { recursive: true })
@@ -23,14 +23,14 @@ export async function launched(): Promise<Browser> {
 
 export type Watched = Page & { complaints: string[] }
 
-/** A page of which every complaint is kept: of the page's policy, too. */
+/** Opens a page and collects its errors, including Content Security Policy violations. */
 export async function opened(browser: Browser, url: string, options: BrowserContextOptions = {}): Promise<Watched> {
   const context = await browser.newContext({ viewport: { width: 1440, height: 900 }, ...options })
   const page = Object.assign(await context.newPage(), { complaints: [] as string[] })
   page.setDefaultTimeout(PATIENCE_MS)
   page.on('pageerror', (error) => page.complaints.push(error.message))
   page.on('console', (message) => {
-    // A node that is killed on purpose is complained of by the browser itself.
+    // Ignore the network errors that the browser logs when a test kills a node.
     if (message.type() === 'error' && !/net::ERR|the server responded with a status/.test(message.text())) {
       page.complaints.push(message.text())
     }
@@ -45,9 +45,9 @@ export async function shot(page: Page, name: string): Promise<void> {
 
 type Violation = { id: string; nodes: { html: string; failureSummary: string }[] }
 
-/** No violation that axe knows of, but for the rules that are `excused`, and nothing wider than the screen. */
+/** Asserts that axe finds no accessibility violations and that the page does not overflow horizontally. */
 export async function sound(page: Page): Promise<void> {
-  // The page's policy holds for the tool too: it is evaluated, not added to the page.
+  // The Content Security Policy would block axe as a script element, so evaluate it directly.
   await page.evaluate(AXE)
   const found = await page.evaluate(async () => {
     const axe = (window as unknown as { axe: { run(): Promise<{ violations: Violation[] }> } }).axe

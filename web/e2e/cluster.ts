@@ -1,4 +1,4 @@
-// A real cluster of `shardkv up`, on ports and in a directory of its own.
+// A real cluster started with `shardkv up`, with its own ports and data directory.
 
 import { type ChildProcess, execFileSync, spawn } from 'node:child_process'
 import { existsSync, mkdtempSync, rmSync } from 'node:fs'
@@ -32,7 +32,7 @@ export class Cluster {
     return `http://127.0.0.1:${this.base + 10 * NODES.indexOf(name) + 2}/`
   }
 
-  /** `shardkv up`: what a stop left is found again. */
+  /** Runs `shardkv up`, reusing the existing data directory after a stop. */
   async start(): Promise<void> {
     const shape = ['--groups', '2', '--shards', '16', '--keep-writes', 'cart/', '--base-port', String(this.base)]
     const up = this.run('up', '--data', this.data, ...(existsSync(join(this.data, 'cluster.yaml')) ? [] : shape))
@@ -53,7 +53,6 @@ export class Cluster {
     })
   }
 
-  /** kill -9 */
   kill(name: NodeName): void {
     this.signal(name, 'SIGKILL')
   }
@@ -62,7 +61,7 @@ export class Cluster {
     process.kill(this.pids.get(name)!, signal)
   }
 
-  /** What `up` says would start it again. */
+  /** Restarts a node with the command that `shardkv up` suggests. */
   restart(name: NodeName): void {
     const node = this.run('node', '--data', join(this.data, name))
     this.restarted.push(node)
@@ -80,7 +79,7 @@ export class Cluster {
     rmSync(this.data, { recursive: true, force: true })
   }
 
-  /** A command of whoever has logged in by one before; it has to succeed. */
+  /** Runs a CLI command with the credentials saved by earlier commands. Throws if it fails. */
   command(words: string[], typed = ''): void {
     const env = { ...environment(), SHARDKV_ENDPOINTS: `127.0.0.1:${this.base}`, XDG_CONFIG_HOME: join(this.data, 'config') }
     execFileSync(PYTHON, ['-m', 'shardkv', ...words], { cwd: ROOT, env, input: typed, stdio: 'pipe' })
@@ -107,7 +106,7 @@ async function ended(child: ChildProcess | null): Promise<void> {
   })
 }
 
-/** A base for three nodes of three ports each, below the ports that the system hands out. */
+/** Finds a base port for 3 nodes with 3 ports each, below the ephemeral port range. */
 async function freePorts(): Promise<number> {
   for (let tries = 0; tries < 200; tries++) {
     const base = 10_000 + 100 * Math.floor(Math.random() * 210)

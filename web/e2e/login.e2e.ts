@@ -1,4 +1,4 @@
-// The page of a protected cluster: who logs in, what each may do there, and when a login ends.
+// End-to-end tests of the web UI with authentication: login, permissions and session revocation.
 
 import { readFileSync } from 'node:fs'
 import { join } from 'node:path'
@@ -40,7 +40,7 @@ async function write(key: string): Promise<void> {
   await page.getByRole('button', { name: 'Write' }).click()
 }
 
-it('asks who one is as soon as the cluster is protected', async () => {
+it('shows the login form as soon as authentication is enabled', async () => {
   await seen(WELL)
   cluster.command(['user', 'add', 'ops', '--operate', '--password'], `${PASSWORD}\n`)
   cluster.command(['access', 'on', '--yes'])
@@ -50,7 +50,7 @@ it('asks who one is as soon as the cluster is protected', async () => {
   await shot(page, 'login')
 })
 
-it('takes the right password only, and keeps it nowhere', async () => {
+it('accepts only the correct password and does not store it', async () => {
   await logIn('ops', 'not the right one')
   await page.getByRole('alert').getByText('no user has this name and secret').waitFor()
   await logIn('ops', PASSWORD)
@@ -63,7 +63,7 @@ it('takes the right password only, and keeps it nowhere', async () => {
   expect(await page.context().cookies()).toMatchObject([{ httpOnly: true, sameSite: 'Strict' }])
 })
 
-it('gives no key for the cookie alone, as to another tab, and asks there', async () => {
+it('denies key access to another tab that has only the cookie', async () => {
   const tab = await page.context().newPage()
   await tab.goto(page.url())
   expect(await tab.evaluate(async () => (await fetch('/kv/billing%2F7')).status)).toBe(401)
@@ -96,7 +96,7 @@ it('opens the key browser at the prefixes of a limited user, who can download fi
   await shop.context().close()
 })
 
-it('lets a user do what the rights say, until the user is removed', async () => {
+it('enforces permissions and ends the session when the user is removed', async () => {
   const file = join(cluster.data, 'web.token')
   cluster.command(['user', 'add', 'web', '--write', 'web/', '--token', file])
   await page.getByRole('button', { name: 'Log out ops' }).click()

@@ -1,4 +1,4 @@
-// The page of real nodes, in a real browser.
+// End-to-end tests of the web UI, with a real cluster and a real browser.
 
 import { readFileSync } from 'node:fs'
 import type { Browser } from 'playwright-core'
@@ -34,7 +34,7 @@ const view = (name: string, on = page) => on.getByRole('navigation').getByRole('
 
 type Looked = { groups: { gid: number; leader: string }[]; shards: { owner: number; phase: string }[] }
 
-/** Waits for a look at the cluster that is as it should be. */
+/** Polls /cluster until the snapshot satisfies the predicate. */
 async function until(told: (now: Looked) => boolean) {
   const url = `${cluster.page('n3')}cluster`
   await expect.poll(async () => told(await (await fetch(url)).json()), { timeout: PATIENCE_MS }).toBe(true)
@@ -42,7 +42,7 @@ async function until(told: (now: Looked) => boolean) {
 
 describe('the overview', () => {
   it('is painted within a second', async () => {
-    // The best of a few: the machine may be busy with others.
+    // Take the best of several attempts, because the machine may be under load.
     const paints: number[] = []
     for (let round = 0; round < 4; round++) {
       await page.reload()
@@ -68,7 +68,7 @@ describe('the overview', () => {
     await sound(page)
   })
 
-  it('is dark where the reader wants it so, by the system or by hand', async () => {
+  it('follows the system theme unless the user overrides it', async () => {
     const ground = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor)
     const light = await ground()
     await page.emulateMedia({ colorScheme: 'dark' })
@@ -114,7 +114,7 @@ describe('keys', () => {
     expect((await fetch(`${cluster.page('n3')}kv/greeting`)).status).toBe(404)
   })
 
-  it('are not overwritten when somebody else was faster', async () => {
+  it('are not overwritten after a concurrent write', async () => {
     await put('shared', 'one')
     await page.getByRole('button', { name: 'List' }).click()
     await page.getByRole('option', { name: /shared/ }).click()
@@ -123,7 +123,7 @@ describe('keys', () => {
     await page.getByRole('button', { name: 'Save' }).click()
     await seen(/another client modified the key first/)
     expect(await (await fetch(`${cluster.page('n1')}kv/shared`)).json()).toMatchObject({ value: 'theirs' })
-    // Both stand side by side, and nothing is lost.
+    // Both values are shown side by side.
     await seen('Current value, version 2')
     expect(await page.getByLabel('Stored, as text').inputValue()).toBe('theirs')
     expect(await page.getByLabel('Value, as text').inputValue()).toBe('mine')
@@ -139,7 +139,7 @@ describe('keys', () => {
     expect(await page.getByLabel('Value, as text').inputValue()).toBe('theirs')
   })
 
-  it('have addresses, and edits that are not saved are not dropped without a question', async () => {
+  it('have URLs, and unsaved edits are discarded only after confirmation', async () => {
     await put('first', 'one')
     await put('second', 'two')
     await page.getByRole('button', { name: 'List' }).click()
@@ -175,7 +175,7 @@ describe('keys', () => {
     await expect.poll(() => value.inputValue()).toBe('two')
   })
 
-  it('keep their line ends', async () => {
+  it('keep their line endings', async () => {
     await put('windows', 'one\r\ntwo\r\n')
     await page.getByRole('button', { name: 'List' }).click()
     await page.getByRole('option', { name: /windows/ }).click()
@@ -188,7 +188,7 @@ describe('keys', () => {
     expect(await (await fetch(`${cluster.page('n1')}kv/windows`)).json()).toMatchObject({ value: 'one\r\ntwo\r\nthree\r\n' })
   })
 
-  it('and values that are no text are shown as bytes, and stay what they are', async () => {
+  it('show binary values as bytes and preserve them', async () => {
     const raw = Uint8Array.from([0, 255, 13, 10, 128])
     const answer = await fetch(`${cluster.page('n1')}kv/bin%00%ff`, { method: 'PUT', headers: OCTETS, body: raw })
     expect(answer.status).toBe(204)
@@ -227,7 +227,7 @@ describe('keys', () => {
     await page.getByRole('option', { name: /live\/a/ }).waitFor({ state: 'detached' })
   })
 
-  it('come in pages', async () => {
+  it('are paginated', async () => {
     await Promise.all(Array.from({ length: 60 }, (_, n) => put(`page/${String(n).padStart(2, '0')}`, `${n}`)))
     await page.getByLabel('Key prefix').fill('page/')
     await page.getByRole('button', { name: 'List' }).click()
@@ -333,9 +333,9 @@ describe('a key that holds a file', () => {
 })
 
 describe('the charts', () => {
-  it('begin before the page was opened', async () => {
+  it('include samples from before the page was opened', async () => {
     const later = await opened(browser, cluster.page('n3'))
-    // Nobody writes now, and this page has seen nothing else.
+    // There are no writes now, so a nonzero peak must come from the nodes' history.
     await later.getByText(/Writes: 0 now, peak [1-9][0-9.,]*/).waitFor({ state: 'attached' })
     await shot(later, 'charts')
     await later.context().close()
@@ -344,7 +344,7 @@ describe('the charts', () => {
 
 describe('an operator', () => {
   it('moves a shard, and watches it through its phases', async () => {
-    // All in one shard, by their tag: enough that the copy is seen.
+    // The hash tag puts all keys in one shard, with enough data to make the copy step visible.
     for (let n = 0; n < 40; n++) await put(`{weight}/${n}`, new Uint8Array(100_000).fill(n))
     await view('Keys')
     await page.getByLabel('Key prefix').fill('{weight}/')
@@ -354,7 +354,7 @@ describe('an operator', () => {
     const [, shard, from] = /Shard\s+(\d+),\s+Group (\d)/.exec(placed)!
     const to = 3 - Number(from)
     await view('Shards')
-    // By the keyboard: to the shard, and from there to its button.
+    // Select the shard with the keyboard.
     await page.getByRole('listbox').focus()
     for (let steps = 0; steps < Number(shard); steps++) await page.keyboard.press('ArrowRight')
     await page.keyboard.press('Enter')
@@ -415,7 +415,7 @@ describe('an operator', () => {
     await expect.poll(focused).toBe('Actions on Group 1')
   })
 
-  it('lets a group leave, and join again', async () => {
+  it('removes a group and adds it again', async () => {
     const owned = (gid: number) => ({ shards }: Looked) => shards.filter(({ owner, phase }) => owner === gid && phase === 'serving').length
     await page.getByRole('button', { name: 'Actions on Group 2' }).click()
     await page.getByRole('menuitem', { name: 'Remove from configuration…' }).click()
@@ -433,7 +433,7 @@ describe('an operator', () => {
     await until((now) => owned(1)(now) === 8 && owned(2)(now) === 8)
   })
 
-  it('is told why an action is refused', async () => {
+  it('sees why an action was rejected', async () => {
     await page.getByRole('button', { name: 'Actions', exact: true }).click()
     await page.getByRole('menuitem', { name: 'Remove a group…' }).click()
     await page.route('**/cluster/leave', (route) =>
@@ -453,7 +453,7 @@ describe('an operator', () => {
 })
 
 describe('on a phone', () => {
-  it.each(['light', 'dark'] as const)('everything is there, %s', async (colorScheme) => {
+  it.each(['light', 'dark'] as const)('shows every view, %s', async (colorScheme) => {
     const phone = await opened(browser, cluster.page('n2'), {
       viewport: { width: 360, height: 740 }, colorScheme, hasTouch: true, isMobile: true, reducedMotion: 'reduce',
     })
@@ -479,7 +479,7 @@ describe('on a phone', () => {
     await phone.context().close()
   })
 
-  it('and on a tablet', async () => {
+  it('also works on a tablet', async () => {
     const tablet = await opened(browser, cluster.page('n3'), { viewport: { width: 768, height: 1024 } })
     await seen('connected to n3', tablet)
     await sound(tablet)
@@ -488,8 +488,8 @@ describe('on a phone', () => {
   })
 })
 
-describe('when nodes end', () => {
-  it('says which one, and goes on; and that it is back', async () => {
+describe('when nodes fail', () => {
+  it('reports the failed node and its recovery', async () => {
     await view('Overview')
     cluster.kill('n3')
     await seen(/n3 is not responding/)
@@ -502,13 +502,13 @@ describe('when nodes end', () => {
     await seen('3 nodes and 2 groups are healthy')
   })
 
-  /** The others have taken over what it led, as the page itself shows. */
+  /** Waits until the page shows that all groups have failed over to the remaining nodes. */
   async function until2Of3(): Promise<void> {
     await page.getByText('2 of 3').first().waitFor()
     await page.locator('.banner').getByText('n3 is not responding', { exact: true }).waitFor()
   }
 
-  it('says that its own node has ended, where else to look, and comes back by itself', async () => {
+  it('reports that its own node is down, links to the others and reconnects', async () => {
     const own: NodeName = 'n1'
     cluster.kill(own)
     const alert = page.getByRole('alert')
@@ -525,7 +525,7 @@ describe('when nodes end', () => {
     await seen('connected to n1')
   })
 
-  it('shows what a node keeps, and then the key with its copy, and merges them', { timeout: 180_000 }, async () => {
+  it('shows hinted writes and merges the resulting sibling', { timeout: 180_000 }, async () => {
     const write = (node: NodeName, query: string, body: string) =>
       fetch(`${cluster.page(node)}kv/cart/7${query}`, { method: 'PUT', headers: OCTETS, body }).then(({ status }) => status, () => 0)
     await view('Overview')
@@ -556,7 +556,7 @@ describe('when nodes end', () => {
     await view('Overview')
   })
 
-  it('says that something is under way where nobody can answer', async () => {
+  it('shows a pending write while there is no quorum', async () => {
     await put('awaited', 'one')
     await view('Keys')
     await page.getByRole('button', { name: 'List' }).click()
@@ -574,7 +574,7 @@ describe('when nodes end', () => {
     await seen('3 nodes and 2 groups are healthy')
   })
 
-  it('notices a node that stands still, which keeps its connections open', async () => {
+  it('detects a hung node that keeps its connections open', async () => {
     cluster.signal('n1', 'SIGSTOP')
     const alert = page.getByRole('alert')
     await alert.getByText(/n1, which serves this page, has been unreachable/).waitFor()
@@ -583,7 +583,7 @@ describe('when nodes end', () => {
     await seen('3 nodes and 2 groups are healthy')
   })
 
-  it('comes back when all nodes were down', async () => {
+  it('reconnects after a full cluster restart', async () => {
     await put('shared', 'theirs')
     await cluster.stop()
     await page.getByRole('alert').getByText('has been unreachable').waitFor()
@@ -597,7 +597,7 @@ describe('when nodes end', () => {
     await expect.poll(() => page.getByLabel('Value, as text').inputValue()).toBe('theirs')
   })
 
-  it('and nothing was complained of', () => {
+  it('logs no browser errors', () => {
     expect(page.complaints).toEqual([])
   })
 })

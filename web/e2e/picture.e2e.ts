@@ -1,4 +1,4 @@
-// The page that a failed run of the labs leaves, as the command writes it, in a real browser.
+// End-to-end tests of the run viewer, using the pages that failed lab runs write.
 
 import { spawnSync } from 'node:child_process'
 import { mkdtempSync, readdirSync, rmSync, statSync } from 'node:fs'
@@ -11,12 +11,12 @@ import { launched, opened, shot, sound, type Watched } from './browser'
 const ROOT = resolve(import.meta.dirname, '../..')
 const PYTHON = process.env.PYTHON ?? join(ROOT, '.venv/bin/python')
 const PAGE_BYTES_MAX = 600_000
-const READY_MS_MAX = 5_000 // of a page with thousands of messages, on a busy machine
+const READY_MS_MAX = 5_000 // for a page with thousands of messages on a busy machine
 
 let browser: Browser
 const place = mkdtempSync(join(tmpdir(), 'labs-pages-'))
 
-/** Runs a test of the labs on somebody's class; returns its page's address. */
+/** Runs a lab test that must fail on the given implementation, and returns the URL of its page. */
 function failed(part: string, name: string, implementation: string): string {
   const run = ['-m', 'labs', 'run', part, name, '--edition', '2024', '--impl', join(ROOT, 'docs/examples', implementation)]
   const ended = spawnSync(PYTHON, run, { cwd: place, env: { ...process.env, PYTHONPATH: ROOT }, encoding: 'utf8' })
@@ -36,7 +36,7 @@ afterAll(async () => {
 
 const now = async (page: Watched): Promise<string> => (await page.textContent('.now'))!
 
-test('a failure is read at once, and walked through with the arrow keys', async () => {
+test('shows the failure first and steps through events with the arrow keys', async () => {
   const page = await opened(browser, failed('3B', 'TestFollowerFailure3B', 'hasty_raft.py:HastyRaft'), { viewport: { width: 1280, height: 800 } })
   expect(await page.textContent('.finding .what')).toContain('committed without a majority')
   expect(await page.textContent('.finding .hint')).toContain('Raft, section 5.3')
@@ -66,7 +66,7 @@ test.each(['light', 'dark'] as const)('on a phone, %s', async (colorScheme) => {
   expect(page.complaints).toEqual([])
 })
 
-test('operations are bars, the one without a place is red, and thousands of messages do no harm', async () => {
+test('highlights the non-linearizable operation and handles thousands of messages', async () => {
   const url = failed('4A', 'TestPersistPartitionUnreliableLinearizable4A', 'forgetful_kv.py:ForgetfulKv')
   const began = Date.now()
   const page = await opened(browser, url)

@@ -1,6 +1,6 @@
 import { defineConfig } from 'vitest/config'
 
-// One file, in order: its tests share a cluster, and hurt it more and more.
+// Tests run sequentially, because those in one file share a cluster and inject increasingly severe faults.
 export default defineConfig({
   cacheDir: '../node_modules/.vite',
   test: {

@@ -5,20 +5,20 @@ import { shardOf } from '../src/model/routing'
 
 const bytes = (...values: number[]) => Uint8Array.from(values)
 
-describe('bytes that people see and type', () => {
+describe('byte escaping', () => {
   it.each([
     ['plain text', bytesOf('user/1'), 'user/1'],
     ['text of other scripts', bytesOf('clé-鍵-🔑'), 'clé-鍵-🔑'],
     ['a backslash', bytesOf('a\\b'), 'a\\\\b'],
-    ['a byte that is no text', bytes(0x61, 0xff, 0x62), 'a\\xffb'],
-    ['a character that was cut off', bytes(0xe2, 0x82), '\\xe2\\x82'],
+    ['an invalid UTF-8 byte', bytes(0x61, 0xff, 0x62), 'a\\xffb'],
+    ['a truncated character', bytes(0xe2, 0x82), '\\xe2\\x82'],
     ['an overlong form', bytes(0xc0, 0x80), '\\xc0\\x80'],
     ['a surrogate', bytes(0xed, 0xa0, 0x80), '\\xed\\xa0\\x80'],
     ['control characters', bytesOf('a\u0000\n\u007f'), 'a\\x00\\x0a\\x7f'],
-    ['what turns the direction of text', bytesOf('\u202e'), '\\xe2\\x80\\xae'],
+    ['a bidirectional override', bytesOf('\u202e'), '\\xe2\\x80\\xae'],
     ['a byte order mark', bytesOf('\ufeffa'), '\\xef\\xbb\\xbfa'],
     ['nothing', bytes(), ''],
-  ])('%s is shown, and typed back', (_, raw, shown) => {
+  ])('round-trips %s', (_, raw, shown) => {
     expect(escaped(raw)).toBe(shown)
     expect(unescaped(shown)).toEqual(raw)
   })
@@ -28,23 +28,23 @@ describe('bytes that people see and type', () => {
     expect(unescaped(escaped(all))).toEqual(all)
   })
 
-  it.each(['\\', '\\x', '\\x4', '\\xgg', '\\n'])('refuses %j', (text) => {
+  it.each(['\\', '\\x', '\\x4', '\\xgg', '\\n'])('rejects %j', (text) => {
     expect(() => unescaped(text)).toThrow(BadEscape)
   })
 
-  it('encodes a key for a path, and refuses what browsers take away', () => {
+  it('encodes a key for a path, and rejects segments that browsers remove', () => {
     expect(percentEncoded(bytesOf('a b/ä%'))).toBe('a%20b%2F%C3%A4%25')
     expect(keyPath(bytesOf('./..'))).toBe('.%2F..')
     expect(keyPath(bytesOf('..'))).toBeNull()
     expect(new URL('/kv/' + keyPath(bytesOf('a/../b')), 'http://n').pathname).toBe('/kv/a%2F..%2Fb')
   })
 
-  it('packs and unpacks base64, a megabyte too', () => {
+  it('round-trips base64, including a 1 MB value', () => {
     const big = Uint8Array.from({ length: 1 << 20 }, (_, n) => (n * 7) % 256)
     expect(sameBytes(fromBase64(toBase64(big)), big)).toBe(true)
   })
 
-  it('dumps bytes, and not more than asked', () => {
+  it('limits a hex dump to the requested length', () => {
     expect(hexLines(bytesOf('shardkv has bytes'), 99)).toEqual([
       { offset: '00000000', hex: '73 68 61 72 64 6b 76 20 68 61 73 20 62 79 74 65', text: 'shardkv has byte' },
       { offset: '00000010', hex: '73', text: 's' },
@@ -52,21 +52,21 @@ describe('bytes that people see and type', () => {
     expect(hexLines(new Uint8Array(5000), 32)).toHaveLength(2)
   })
 
-  it('knows text', () => {
+  it('detects valid UTF-8', () => {
     expect(textOf(bytesOf('ä'))).toBe('ä')
     expect(textOf(bytes(0xff))).toBeNull()
   })
 })
 
-describe('a value that is edited', () => {
-  it('is text where it can be, and base64 where it is none', () => {
+describe('a draft value', () => {
+  it('uses text if possible and base64 otherwise', () => {
     expect(draftOf(bytesOf('hello\nworld'))).toEqual({ form: 'text', content: 'hello\nworld' })
     expect(draftOf(bytes(0xff, 0x00))).toEqual({ form: 'base64', content: '/wA=' })
     expect(draftOf(bytesOf('a\0b')).form).toBe('base64')
     expect(draftOf(bytesOf('a\r\nb'))).toEqual({ form: 'text', content: 'a\nb', before: 'a\r\nb' })
   })
 
-  it('changes its form and not its bytes', () => {
+  it('keeps its bytes when the encoding changes', () => {
     const packed = inForm({ form: 'text', content: 'hello' }, 'base64')
     expect(packed).toEqual({ form: 'base64', content: 'aGVsbG8=' })
     expect(inForm(packed, 'text')).toEqual({ form: 'text', content: 'hello' })
@@ -74,20 +74,20 @@ describe('a value that is edited', () => {
     expect(inForm(binary, 'text')).toBe(binary)
   })
 
-  it('says what is wrong', () => {
+  it('reports validation errors', () => {
     expect(bytesOfDraft({ form: 'base64', content: 'a?' })).toMatch(/Invalid base64/)
     expect(tooLong('key', new Uint8Array(4097))).toBe('The key is 4097 bytes long; the limit is 4096 bytes.')
     expect(tooLong('value', new Uint8Array(1024 * 1024))).toBeNull()
   })
 
-  it('is changed when its bytes are', () => {
+  it('counts as changed only if its bytes differ', () => {
     expect(changed({ form: 'base64', content: 'aGVs bG8=' }, bytesOf('hello'))).toBe(false)
     expect(changed({ form: 'text', content: 'hello!' }, bytesOf('hello'))).toBe(true)
   })
 })
 
 describe('the shard of a key', () => {
-  // Of shardkv.routing.SlotRouting(64), by Python.
+  // The expected values come from shardkv.routing.SlotRouting(64) in Python.
   it.each([
     ['greeting', 49],
     ['{t}/1', 62],

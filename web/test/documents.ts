@@ -1,4 +1,4 @@
-// Documents as a node would send them, for the tests.
+// Test fixtures for the documents that a node sends.
 
 import type { ClusterDocument, EventDocument, GroupDocument, Holder, NodeDocument, ShardDocument } from '../src/model/documents'
 
@@ -50,7 +50,7 @@ export function cluster(more: Partial<ClusterDocument> = {}): ClusterDocument {
   }
 }
 
-/** So many seconds after the first snapshot. */
+/** Returns the timestamp that is the given number of seconds after the first snapshot. */
 export const at = (seconds: number) => new Date(Date.UTC(2026, 10, 21, 12) + seconds * 1000).toISOString()
 
 export function event(number: number, kind: string, text: string, more: Partial<EventDocument> = {}): EventDocument {

@@ -1,4 +1,4 @@
-// Versions have 63 bits, and a number here 53: what was read must come back to the digit.
+// Versions have 63 bits but a JavaScript number has only 53, so a version must round-trip as a string.
 
 import { afterEach, expect, test, vi } from 'vitest'
 
@@ -7,7 +7,7 @@ import { bytesOf } from '../src/model/bytes'
 
 afterEach(() => vi.unstubAllGlobals())
 
-test('a version goes back as it came', async () => {
+test('a version round-trips exactly', async () => {
   const etag = '"9007199254740995"'
   const asked: Headers[] = []
   vi.stubGlobal('sessionStorage', { getItem: () => null })

@@ -20,7 +20,7 @@ function told(...shards: ShardDocument[]): Moves {
   )
 }
 
-describe('a move of a shard', () => {
+describe('a shard migration', () => {
   it('goes through its steps, each with its time', () => {
     const story = [serving(0, 1), moving('moving', 'waiting'), moving('moving', 'rows', MIB, MIB), moving('moving', 'changes'), moving('leaving', 'changes')]
     expect(story.slice(1).map(stepOf).map((step) => STEPS[step]?.name)).toEqual(['Assigned', 'Copying', 'Catch-up', 'Frozen'])
@@ -36,23 +36,23 @@ describe('a move of a shard', () => {
     expect(after.past).toMatchObject([{ shard: 0, from: 1, to: 2, step: DONE, endedAt: at(6), share: 1 }])
   })
 
-  it('is known although all of it happened between two looks', () => {
+  it('is detected even if it completes between two snapshots', () => {
     const moves = told(serving(0, 1), serving(0, 2))
     expect(moves.past).toMatchObject([{ from: 1, to: 2, startedAt: at(1), endedAt: at(1) }])
   })
 
-  it('is seen by a page that comes in the middle of it', () => {
+  it('is detected by a page that opens while it is in progress', () => {
     expect(told(moving('moving', 'rows')).active).toMatchObject([{ from: 1, to: 2, step: 1 }])
   })
 
-  it('never goes back, whatever a look says', () => {
+  it('never returns to an earlier step', () => {
     const moves = told(serving(0, 1), moving('moving', 'changes'), moving('moving', 'rows'))
     expect(moves.active[0]?.step).toBe(2)
     const unknown: ShardDocument = { shard: 0, owner: 2, phase: 'unknown', holders: [] }
     expect(told(serving(0, 1), moving('leaving', 'changes'), unknown).active[0]?.step).toBe(3)
   })
 
-  it('shows how much is copied, with and without a word of what is left', () => {
+  it('shows progress whether or not the remaining size is known', () => {
     const rows = (left: number) => moving('moving', 'rows', left, MIB)
     const shares = [1, 2, 3, 4].map((looks) => told(serving(0, 1), ...Array.from({ length: looks }, () => rows(0))).active[0]!.share)
     expect(shares).toEqual([...shares].sort((a, b) => a - b))
@@ -63,14 +63,14 @@ describe('a move of a shard', () => {
     expect(sentence(last)).toBe('shard 0 from group 1 to group 2: the data is copied while the source group keeps serving')
   })
 
-  it('that is turned round is two moves', () => {
+  it('counts as two migrations if it is reversed', () => {
     const back: ShardDocument = { shard: 0, owner: 1, phase: 'moving', holders: [held(2, 'moving', { other: 1 }), held(1, 'arriving', { other: 2 })] }
     const moves = told(serving(0, 1), moving('moving', 'rows'), back)
     expect(moves.past).toMatchObject([{ from: 1, to: 2 }])
     expect(moves.active).toMatchObject([{ from: 2, to: 1 }])
   })
 
-  it('is none where nobody had the shard, or nobody gets it', () => {
+  it('is not reported if the shard was or becomes unassigned', () => {
     const nobody: ShardDocument = { shard: 0, owner: null, phase: 'unassigned', holders: [] }
     expect(told(nobody, serving(0, 1))).toMatchObject({ active: [], past: [] })
     expect(told(serving(0, 1), nobody)).toMatchObject({ active: [], past: [] })

@@ -1,4 +1,4 @@
-// The stream of changes comes in pieces that end anywhere.
+// The change stream can be split into chunks at any position.
 
 import { expect, test } from 'vitest'
 
@@ -13,7 +13,7 @@ const STREAM = [
   'event: change\ndata: {"key_base64":"/w==","version":0}\n\n',
 ].join('')
 
-test.each([1, 2, 7, 1000])('pieces of %i characters say the same', (length) => {
+test.each([1, 2, 7, 1000])('chunks of %i characters yield the same events', (length) => {
   const reader = new NewsReader()
   const told = []
   for (let at = 0; at < STREAM.length; at += length) told.push(...reader.take(STREAM.slice(at, at + length)))

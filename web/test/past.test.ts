@@ -21,12 +21,12 @@ const live = (second: number): Sample => ({
 const drawn = (history: readonly Sample[]) => history.map(({ at, reads }) => [at - START, reads])
 
 describe('the charts', () => {
-  it('begin with what the nodes remember', () => {
+  it('start with the history from the nodes', () => {
     expect(drawn(remembered([live(12), live(13)], past(0, 5, 10)))).toEqual([[0, 0], [5, 5], [12, 1012], [13, 1013]])
     expect(drawn(remembered([], past(0, 5)))).toEqual([[0, 0], [5, 5]])
   })
 
-  it('have a hole only where nobody knows anything', () => {
+  it('have a gap only where no samples exist', () => {
     const gap: Sample = { ...live(9), reads: null }
     expect(drawn(remembered([live(0), gap, live(20)], past(5, 10, 15)))).toEqual([[0, 1000], [5, 5], [10, 10], [15, 15], [20, 1020]])
     expect(drawn(remembered([live(0), live(40)], past()))).toEqual([[0, 1000], [39, null], [40, 1040]])

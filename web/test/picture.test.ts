@@ -1,4 +1,4 @@
-// A run as it is told and drawn: five servers, one partition, two leaders of two terms.
+// Tests of the run viewer, on a run with five servers, one partition and two leaders in different terms.
 
 import { expect, test } from 'vitest'
 import { lanes, momentAt, ring, scale, sceneOf } from '../src/picture/draw'
@@ -36,33 +36,33 @@ const run: RunRecord = {
   texts: ['x', 'lost', 'kept'],
 }
 
-test('who is cut off from whom is told in words', () => {
+test('describes partitions', () => {
   expect(toldSides(run, [0, 1, 2, 3, 4], 5000)).toBe('the network is split into 2 partitions: 0 1 | 2 3 4')
   expect(toldSides(run, [0, 1, 2, 3, 4], 9500)).toBe('the network is fully connected')
   expect(toldSides(run, [0, 2, 3], 5000)).toBe('server 0 is partitioned from the others')
   expect(cutOffs(run, 0, [0, 1, 2, 3, 4])).toEqual([{ from: 4000, to: 9000, others: [2, 3, 4] }])
 })
 
-test('links that make no sides are told one by one', () => {
+test('lists broken links individually if they do not form partitions', () => {
   const oneWay = (source: number, target: number): boolean => source === 0 && target === 1
   expect(sides([0, 1, 2], oneWay)).toBeNull()
   const partly = { ...run, cuts: [[0, [0, 1]]] as [number, number[]][] }
   expect(toldSides(partly, [0, 1, 2], 1)).toBe('server 1 cannot receive from 0')
 })
 
-test('a band ends where its server goes down, and it comes back as a follower', () => {
+test('a band ends where its server goes down, and the server restarts as a follower', () => {
   const own = bands(run, group).filter((band) => band.server === 0)
   expect(own.map(({ from, to, role, term }) => [from, to, role, term])).toEqual([
     [0, 1000, Role.Follower, 0], [1000, 3000, Role.Leader, 1], [3500, 9000, Role.Follower, 1], [9000, 10_000, Role.Follower, 2],
   ])
 })
 
-test('two leaders at once are seen, with their terms', () => {
+test('detects concurrent leaders and their terms', () => {
   const whole = { ...run, ups: [] }
   expect(rivalries(bands(whole, group))).toEqual([{ from: 5010, to: 9000, servers: [0, 3], terms: [1, 2] }])
 })
 
-test('a log is what it was at the moment', () => {
+test('reconstructs a log at a given time', () => {
   const texts = (at: number): string[] => logAt(run, group, 0, at).slots.map((slot) => `${slot.term}${slot.text}`)
   expect(texts(2500)).toEqual(['1x'])
   expect(texts(6500)).toEqual(['1x', '1lost'])
@@ -70,7 +70,7 @@ test('a log is what it was at the moment', () => {
   expect(logAt(run, group, 0, 2500).applied).toBe(1)
 })
 
-test('a clash is what two have applied and is not the same', () => {
+test('detects conflicting applied entries', () => {
   const slot = (index: number, term: number, text: string) => ({ index, term, text })
   const one = { base: 0, slots: [slot(1, 1, 'a'), slot(2, 1, 'b')], applied: 2 }
   const other = { base: 0, slots: [slot(1, 1, 'a'), slot(2, 2, 'c')], applied: 2 }
@@ -78,7 +78,7 @@ test('a clash is what two have applied and is not the same', () => {
   expect([...clashes([one, { ...other, applied: 1 }])]).toEqual([])
 })
 
-test('the run is a story', () => {
+test('lists the events of a run in order', () => {
   expect(moments(run, group).map((moment) => moment.text)).toEqual([
     'server 0 becomes leader in term 1',
     'server 0 appends x at index 1',
@@ -100,18 +100,18 @@ test('the run is a story', () => {
   ])
 })
 
-test('a view begins where so many great events are in it', () => {
+test('the initial view includes the requested number of major events', () => {
   const all = moments(run, group)
   expect(opening(all, 9000, 2)).toBeLessThanOrEqual(4000)
   expect(opening(all, 9000, 1000)).toBe(0)
 })
 
-test('places and moments are each other\'s inverse', () => {
+test('converts between times and coordinates', () => {
   const view = { from: 1000, to: 9000, width: 900 }
   expect(momentAt(view, scale(view)(4321))).toBeCloseTo(4321)
 })
 
-test('what is drawn is escaped, and has a line for the rule', () => {
+test('escapes text and marks the violation', () => {
   const scene = sceneOf(run, firstGroup(run)!)
   const { svg } = lanes(scene, { from: 0, to: 10_000, width: 1200 })
   expect(svg).toContain('0.800 s: something &amp; more')

@@ -3,7 +3,7 @@ import { watch } from '../src/api/stream'
 import type { Message } from '../src/model/state'
 import { cluster, event } from './documents'
 
-/** An EventSource that says what the test has it say. */
+/** A fake EventSource that the test controls. */
 class Source {
   static all: Source[] = []
   closed = false
@@ -45,8 +45,8 @@ afterEach(() => {
   vi.useRealTimers()
 })
 
-describe('the stream of events', () => {
-  it('tells what the node says', () => {
+describe('the event stream', () => {
+  it('delivers snapshots and events', () => {
     newest().say('cluster', cluster())
     newest().say('log', event(1, 'node', 'n2 is not responding'))
     expect(told).toEqual([
@@ -55,7 +55,7 @@ describe('the stream of events', () => {
     ])
   })
 
-  it('says that it is lost, and is opened again until it answers', async () => {
+  it('reports a lost connection and reconnects until it succeeds', async () => {
     newest().onerror!()
     await vi.advanceTimersByTimeAsync(0)
     expect(told).toMatchObject([{ kind: 'lost', why: 'The connection failed.' }])
@@ -70,7 +70,7 @@ describe('the stream of events', () => {
     expect(Source.all.filter((source) => !source.closed)).toEqual([newest()])
   })
 
-  it('tells why the node refuses', async () => {
+  it('reports why the node rejected the request', async () => {
     const problem = { type: '/problems/overloaded', title: 'Too Many Requests', status: 429, detail: 'too many event streams' }
     vi.stubGlobal('fetch', () => Promise.resolve(new Response(JSON.stringify(problem), { status: 429 })))
     newest().onerror!()
@@ -78,7 +78,7 @@ describe('the stream of events', () => {
     expect(told).toMatchObject([{ kind: 'lost', why: 'The node returned an error: too many event streams.' }])
   })
 
-  it('asks no more when one has to log in', async () => {
+  it('stops retrying when a login is required', async () => {
     vi.stubGlobal('fetch', async () => new Response('{}', { status: 401 }))
     newest().onerror!()
     await vi.advanceTimersByTimeAsync(10_000)
@@ -86,7 +86,7 @@ describe('the stream of events', () => {
     expect(Source.all).toHaveLength(1)
   })
 
-  it('is lost, too, when a node keeps its connection and says nothing', async () => {
+  it('times out when a node keeps the connection open but sends nothing', async () => {
     newest().say('cluster', cluster())
     await vi.advanceTimersByTimeAsync(4900)
     newest().say('cluster', cluster())
@@ -97,7 +97,7 @@ describe('the stream of events', () => {
     expect(Source.all[0]!.closed).toBe(true)
   })
 
-  it('is let go of while nobody looks at the page, and opened when somebody does', async () => {
+  it('closes while the tab is hidden and reopens when it is visible', async () => {
     newest().say('cluster', cluster())
     page.visibilityState = 'hidden'
     page.seen()
@@ -115,11 +115,11 @@ describe('the stream of events', () => {
     expect(Source.all).toHaveLength(2)
   })
 
-  it('is not lost once more by an answer that comes late', async () => {
+  it('ignores a late error response after reconnecting', async () => {
     let answer: (reason: Error) => void = () => undefined
     vi.stubGlobal('fetch', () => new Promise((_, failed) => (answer = failed)))
     newest().onerror!()
-    page.seen() // somebody looks, and it is opened at once
+    page.seen() // the tab becomes visible, so the stream reopens immediately
     newest().say('cluster', cluster())
     answer(new TypeError('refused'))
     await vi.advanceTimersByTimeAsync(0)
@@ -127,7 +127,7 @@ describe('the stream of events', () => {
     expect(newest().closed).toBe(false)
   })
 
-  it('stays open when somebody looks again soon', async () => {
+  it('stays open if the tab is hidden only briefly', async () => {
     newest().say('cluster', cluster())
     page.visibilityState = 'hidden'
     page.seen()

@@ -39,12 +39,12 @@ describe('nodes and groups', () => {
     expect(placementBadge(given)?.text).toBe(text)
   })
 
-  it('says when a silent node was seen last', () => {
+  it('reports when an unresponsive node was last seen', () => {
     expect(nodeBadge(silent('n1', 75)).more).toBe('last seen 1 min 15 s ago')
     expect(nodeBadge(silent('n1', null)).more).toBe('unreachable from this node')
   })
 
-  it('says how many losses a group stands', () => {
+  it('reports how many failures a group tolerates', () => {
     const nodes = ['n1', 'n2', 'n3', 'n4'].map((name) => node(name))
     expect(groupBadge(group(1, 'n1'), nodes)).toEqual({ tone: 'good', text: 'healthy' })
     expect(groupBadge(group(1, null), nodes)).toMatchObject({ tone: 'bad', text: 'no leader' })
@@ -65,7 +65,7 @@ describe('nodes and groups', () => {
     expect(groupBadge(group(1, 'n1', { learners: ['n4'] }), nodes).text).toBe('changing membership')
   })
 
-  it('shows what a node is to a group', () => {
+  it('shows the role of a node in a group', () => {
     const one = group(1, 'n1', { learners: ['n4'] })
     one.replicas.push({ node: 'n4', role: 'follower', term: 3, applied: 1, lag: 89, log_bytes: 0 })
     expect(cellOf(one, node('n1'))).toMatchObject({ role: 'leader' })
@@ -75,11 +75,11 @@ describe('nodes and groups', () => {
     expect(cellOf(one, silent('n2'))).toEqual({ kind: 'silent' })
   })
 
-  it('gives ten colours in turn', () => {
+  it('cycles through 10 colors', () => {
     expect([null, 0, 1, 10, 11].map(groupColour)).toEqual(['g-none', 'g-controller', 'g0', 'g9', 'g0'])
   })
 
-  it('counts the shards of each group, of empty ones and of nobody', () => {
+  it('counts the shards of each group, including empty groups and unassigned shards', () => {
     const now = cluster({
       config: { number: 2, shards: 3, groups: [1, 2, 3] },
       shards: [serving(0, 1), serving(1, 2), { shard: 2, owner: null, phase: 'unassigned', holders: [] }],
@@ -88,7 +88,7 @@ describe('nodes and groups', () => {
   })
 })
 
-describe('the cluster in a sentence', () => {
+describe('the cluster health summary', () => {
   it.each([
     ['3 nodes and 2 groups are healthy', 'good', cluster()],
     ['n2 is not responding', 'warn', cluster({ nodes: [node('n1'), silent('n2'), node('n3')] })],
@@ -108,8 +108,8 @@ describe('the cluster in a sentence', () => {
   })
 })
 
-describe('what an action will do', () => {
-  it('says where a shard goes', () => {
+describe('the preview of an action', () => {
+  it('names the source and destination of a move', () => {
     const told = consequences({ kind: 'move', shard: 0, gid: 2, expect: 2 }, cluster())
     expect(told.title).toBe('Move shard 0 to group 2')
     expect(told.will[0]).toBe('Group 1 currently serves the shard (leader: n1). The new owner is group 2 (leader: n2).')
@@ -117,7 +117,7 @@ describe('what an action will do', () => {
     expect(told.warnings).toEqual([])
   })
 
-  it('warns of what would wait', () => {
+  it('warns about leaderless groups and redundant moves', () => {
     const now = cluster({ groups: [group(1, 'n1'), group(2, null)] })
     expect(consequences({ kind: 'move', shard: 0, gid: 2, expect: 2 }, now).warnings).toEqual([
       'Group 2 has no leader. Its shards cannot migrate until a leader is elected.',
@@ -125,7 +125,7 @@ describe('what an action will do', () => {
     expect(consequences({ kind: 'move', shard: 0, gid: 1, expect: 2 }, cluster()).warnings).toEqual(['Shard 0 is already assigned to group 1.'])
   })
 
-  it('says who hands over, and how far the next one is behind', () => {
+  it('names both leaders of a transfer and the lag of the target', () => {
     const now = cluster()
     now.groups[1]!.replicas[1]!.lag = 5
     const told = consequences({ kind: 'transfer', gid: 1, node: 'n2' }, now)
@@ -133,7 +133,7 @@ describe('what an action will do', () => {
     expect(told.warnings).toEqual(['n2 is 5 entries behind. The transfer waits for it to catch up.'])
   })
 
-  it('says who gets the shards of a group that leaves, and that the last one may not', () => {
+  it('names the destinations of a removed group’s shards, and warns about the last group', () => {
     const told = consequences({ kind: 'leave', gid: 1, expect: 2 }, cluster())
     expect(told).toMatchObject({ danger: true })
     expect(told.will[0]).toBe('The group’s 2 shards move to group 2.')
@@ -141,7 +141,7 @@ describe('what an action will do', () => {
     expect(consequences({ kind: 'leave', gid: 1, expect: 2 }, last).warnings[0]).toMatch('the last group')
   })
 
-  it('says how a group is born, and what it stands', () => {
+  it('describes the bootstrap and fault tolerance of a new group', () => {
     const told = consequences({ kind: 'join', gid: 3, nodes: ['n1', 'n2'], expect: 2 }, cluster())
     expect(told.will.slice(0, 2)).toEqual([
       'Group 3 is bootstrapped on n1; n2 is then added as a voter.',
@@ -150,21 +150,21 @@ describe('what an action will do', () => {
     expect(told.warnings).toEqual(['2 voters tolerate 0 failures, the same as 1 voter.'])
   })
 
-  it('says what is still to choose', () => {
+  it('reports missing input', () => {
     expect(incomplete({ kind: 'join', gid: 3, nodes: [], expect: 2 }, cluster())).toMatch('Select the nodes')
     expect(incomplete({ kind: 'join', gid: 2, nodes: ['n1'], expect: 2 }, cluster())).toMatch('is already in the configuration')
     expect(incomplete({ kind: 'transfer', gid: 1, node: '' }, cluster())).toMatch('No other node')
     expect(incomplete({ kind: 'leave', gid: 1, expect: 2 }, cluster())).toBeNull()
   })
 
-  it('offers only nodes that can lead, and a new id', () => {
+  it('offers only nodes that can lead, and an unused group ID', () => {
     const now = cluster({ nodes: [node('n1'), silent('n2'), node('n3'), node('n4')] })
     expect(successors(group(1, 'n1'), now)).toEqual(['n3'])
     expect(nextGid(cluster({ groups: [group(7, 'n1')] }))).toBe(8)
   })
 })
 
-describe('the keyboard in a grid', () => {
+describe('keyboard navigation in a grid', () => {
   // 0 1 2 3
   // 4 5 6 7
   // 8 9
@@ -185,8 +185,8 @@ describe('the keyboard in a grid', () => {
   })
 })
 
-describe('figures and addresses', () => {
-  it('are short', () => {
+describe('formatting and URLs', () => {
+  it('formats values compactly', () => {
     expect([rate(null), rate(0), rate(2.5), rate(3), rate(1234.5)]).toEqual(['–', '0', '2.5', '3', '1,235'])
     expect([milliseconds(null), milliseconds(0.05), milliseconds(7.5), milliseconds(2500)]).toEqual(['–', '0.05 ms', '7.5 ms', '2.5 s'])
     expect([bytes(17), bytes(1536), bytes(20 * 1024 * 1024)]).toEqual(['17 B', '1.5 KiB', '20 MiB'])
@@ -195,7 +195,7 @@ describe('figures and addresses', () => {
     expect([listed([]), listed(['a']), listed(['a', 'b', 'c'])]).toEqual(['', 'a', 'a, b and c'])
   })
 
-  it('name the other pages, and the view', () => {
+  it('builds the URLs of other nodes and parses the view', () => {
     const known = new Map([['n1', 'h:1'], ['n2', 'h:2']])
     expect(otherPages(known, 'n1', 'https:')).toEqual([['n2', 'https://h:2/']])
     expect(['', '#/', '#/keys', '#/keys?x', '#/nothing', '#main'].map(viewOf)).toEqual(['overview', 'overview', 'keys', 'keys', 'overview', 'overview'])

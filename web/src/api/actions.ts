@@ -1,4 +1,5 @@
-// Operators' actions. Each is confirmed by a header, and done only in the configuration that was looked at.
+// Operator actions. Each request carries a confirmation header. Configuration changes also carry the expected
+// configuration number, so they fail if the configuration has changed since the operator reviewed it.
 
 import { ask } from './http'
 

@@ -1,10 +1,10 @@
-// Requests to the node that the page came from, and what a refusal means.
+// HTTP requests to the node that served the page, and their errors.
 
 import type { ProblemDocument } from '../model/documents'
 
 export type Sure = 'not-done' | 'unknown'
 
-/** A request that was refused or failed. `sure`: whether it is certain that nothing was done. */
+/** A rejected or failed request. `sure` tells whether it certainly had no effect or its outcome is unknown. */
 export class Refused extends Error {
   constructor(
     readonly status: number,
@@ -18,9 +18,9 @@ export class Refused extends Error {
 
 const TIMEOUT_MS = 70_000
 export const PAGE_SECRET = 'shardkv.page'
-export const LOGIN_REQUIRED = 'shardkv-login-required' // an event of the window
+export const LOGIN_REQUIRED = 'shardkv-login-required' // name of an event dispatched on `window`
 
-/** What shows that this page asks: no page of another origin may send it (shardkv/http/browser_origin.py). */
+/** Returns the CSRF header, which cross-origin pages cannot send (see shardkv/http/browser_origin.py). */
 export function own(): Record<string, string> {
   return { 'shardkv-page': sessionStorage.getItem(PAGE_SECRET) ?? '1' }
 }
@@ -47,7 +47,7 @@ export async function ask(path: string, init: RequestInit = {}): Promise<Respons
 }
 
 async function refusal(answer: Response): Promise<Refused> {
-  // 504: it may have been done (docs/http.md); 500: a mistake of the node's.
+  // After a 504 (see docs/http.md) or an internal error, the request may still have been applied.
   const sure = answer.status === 504 || answer.status === 500 ? 'unknown' : 'not-done'
   try {
     const problem = (await answer.json()) as ProblemDocument
@@ -57,7 +57,7 @@ async function refusal(answer: Response): Promise<Refused> {
   }
 }
 
-/** A name for one request: sent again with it, it is not done again. */
+/** Returns a random idempotency key. A retry that reuses the key is not applied twice. */
 export function requestName(): string {
   return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, '0')).join('')
 }

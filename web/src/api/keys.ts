@@ -1,4 +1,4 @@
-// Keys, as bytes.
+// Client for the key/value HTTP API. Keys and values are byte arrays.
 
 import { bytesOf, fromBase64, keyPath, percentEncoded } from '../model/bytes'
 import { ask, Refused } from './http'
@@ -8,7 +8,7 @@ const OCTETS = 'application/octet-stream'
 
 export type Listed = { key: Uint8Array; version: number }
 export type Page = { rows: Listed[]; token: string | null }
-export type Value = { value: Uint8Array; version: string } // as the ETag has it: a number here holds 53 of its 63 bits
+export type Value = { value: Uint8Array; version: string } // a string, because versions have 63 bits and a number holds only 53
 
 type Row = { key?: string; key_base64?: string; version: number }
 
@@ -37,7 +37,7 @@ export async function get(key: Uint8Array): Promise<Value | typeof FILE | null> 
 }
 
 export const ABSENT = 'absent'
-export type Condition = string | null // the version that it must have, or ABSENT; null: any
+export type Condition = string | null // the expected version, ABSENT, or null for an unconditional write
 
 /** Returns the remaining TTL in seconds, null if the key does not expire, or ABSENT. */
 export async function ttl(key: Uint8Array): Promise<number | null | typeof ABSENT> {
@@ -61,7 +61,7 @@ export type WriteTtl = number | 'keep' | null
 /**
  * Returns a function that chooses the TTL for one write, so that the write preserves the key's current TTL.
  *
- * It asks the node first, because a cluster with 0.2.0 nodes refuses `keep`, and keys without a TTL must
+ * It queries the node first, because a cluster with 0.2.0 nodes rejects `keep`, and keys without a TTL must
  * stay writable there. It remembers its choice, because a retry must repeat the request exactly.
  *
  * If the key `hadTtl` and is gone, it throws a 412: the write would recreate the key without a TTL.
@@ -97,7 +97,7 @@ export type Siblings = { own: Uint8Array | null; copies: (Uint8Array | null)[]; 
 
 type Valued = { value?: string; value_base64?: string; deletion?: boolean }
 
-/** The first of the keys that have copies, and how many there are. */
+/** Returns the first keys under `prefix` that have siblings, and the total number of such keys. */
 export async function withCopies(prefix: Uint8Array): Promise<{ keys: Uint8Array[]; count: number }> {
   const found = (await (await ask(`/copies?prefix=${percentEncoded(prefix)}`)).json()) as { keys: Row[]; count: number }
   return { keys: found.keys.map(keyOf), count: found.count }

@@ -1,11 +1,12 @@
-// Logging in at the node of this page. A second secret stays in this tab: the cookie alone shows the cluster only.
+// Login and logout. Besides the session cookie, each tab stores a second secret. The cookie alone grants access only to
+// cluster status, not to keys.
 
 import type { UserDocument } from '../model/documents'
 import { ask, PAGE_SECRET } from './http'
 
 const KEPT = 'shardkv.user'
 
-/** Who has logged in in this tab; null: nobody. */
+/** Returns the name of the user who logged in from this tab, or null. */
 export function user(): string | null {
   return sessionStorage.getItem(KEPT)
 }
@@ -15,7 +16,7 @@ export async function whoami(): Promise<UserDocument> {
   return (await (await ask('/whoami')).json()) as UserDocument
 }
 
-/** Log in, and begin the page anew. Raises Refused. */
+/** Logs in and reloads the page. Throws `Refused` on failure. */
 export async function login(name: string, secret: string): Promise<void> {
   const answer = await ask('/login', {
     method: 'POST',

@@ -1,9 +1,9 @@
-// What the nodes remember of the last minutes.
+// Recent throughput and latency samples, which the nodes retain for a few minutes.
 
 import type { PastDocument } from '../model/documents'
 import { ask, Refused } from './http'
 
-/** Null: they cannot say it now. The charts begin when the page was opened, then. */
+/** Returns the samples, or null if they are unavailable. In that case the charts start at page load. */
 export async function past(): Promise<PastDocument | null> {
   try {
     return (await (await ask('/cluster/past')).json()) as PastDocument

@@ -1,12 +1,12 @@
-// The node's stream of events, for as long as the page is looked at: it comes back by itself.
+// Subscribes to the node's server-sent events while the page is visible, and reconnects automatically.
 
 import type { ClusterDocument, EventDocument, ProblemDocument } from '../model/documents'
 import type { Message } from '../model/state'
 
 const RETRY_MS = [500, 1000, 1000, 2000]
-const SILENT_MS = 5000 // a node that stands still keeps its connections open, and says nothing
+const SILENT_MS = 5000 // a hung node keeps its connections open but sends nothing
 const REASON_MS = 2000
-const REST_MS = 30_000 // browsers allow a host few connections: a page in the background gives its own back
+const REST_MS = 30_000 // browsers limit connections per host, so a background tab closes its stream
 
 export function watch(tell: (message: Message) => void): void {
   let source: EventSource | null = null
@@ -53,7 +53,7 @@ export function watch(tell: (message: Message) => void): void {
       if (source !== opened) return
       stop()
       void reason().then((why) => {
-        if (source !== null || resting) return // it was opened again, or let go, meanwhile
+        if (source !== null || resting) return // the stream was reopened or paused in the meantime
         if (why === null) tell({ kind: 'stranger' })
         else lost(why)
       })
@@ -75,7 +75,11 @@ export function watch(tell: (message: Message) => void): void {
   open()
 }
 
-/** Why there is no stream: an EventSource does not tell, so it is asked for once more. Null: one has to log in. */
+/**
+ * Returns the reason why the stream failed, or null if a login is required.
+ *
+ * EventSource does not expose the error, so this repeats the request with `fetch`.
+ */
 async function reason(): Promise<string | null> {
   try {
     const answer = await fetch('/events', { signal: AbortSignal.timeout(REASON_MS) })

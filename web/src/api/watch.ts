@@ -1,13 +1,13 @@
-// Hears which keys change, for as long as the page is looked at.
+// Watches for key changes while the page is visible.
 
 import { percentEncoded } from '../model/bytes'
 import { type News, NewsReader } from '../model/news'
 import { own } from './http'
 
 const RETRY_MS = 2000
-const REST_MS = 30_000 // as the stream of events: a page in the background gives its connection back
+const REST_MS = 30_000 // as in stream.ts, a background tab closes its connection
 
-/** Tells of each key below `prefix` that changes. Returns what ends it. */
+/** Calls `tell` for each changed key under `prefix`. Returns a function that cancels the watch. */
 export function watch(prefix: Uint8Array, tell: (news: News) => void): () => void {
   let reading: AbortController | null = null
   let timer: number | undefined
@@ -23,7 +23,7 @@ export function watch(prefix: Uint8Array, tell: (news: News) => void): () => voi
       }
     } catch (error) {
       if (stop.signal.aborted) return
-      if (!(error instanceof TypeError)) throw error // what fetch says of a node that does not answer
+      if (!(error instanceof TypeError)) throw error // fetch reports network errors as TypeError
     }
     if (reading === stop && !ended) timer = window.setTimeout(open, RETRY_MS)
   }

@@ -1,10 +1,10 @@
-// Keys and values are bytes. People see text where it is text, and \xNN where it is not; what they
-// type is read by the same rule, so every key can be shown and typed.
+// Conversions between bytes and displayed text. Valid UTF-8 is shown as text, and other bytes as \xNN. Input uses the
+// same escapes, so every key can be both displayed and typed.
 
 const strict = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true })
 const encoder = new TextEncoder()
 
-/** The bytes as text; null if they are not UTF-8. */
+/** Decodes UTF-8. Returns null if the bytes are not valid UTF-8. */
 export function textOf(bytes: Uint8Array): string | null {
   try {
     return strict.decode(bytes)
@@ -19,10 +19,10 @@ export function bytesOf(text: string): Uint8Array {
 
 const hex = (byte: number) => byte.toString(16).padStart(2, '0')
 
-/** Control characters, and those that change the direction of text: shown as what they are. */
+/** Control, zero-width and bidirectional formatting characters, which are always escaped. */
 const HIDDEN = /[\u0000-\u001f\u007f-\u009f\u200b-\u200f\u2028-\u202e\u2060-\u2069\ufeff\ufffe\uffff]/
 
-/** How bytes are written on the page: text, `\xNN` for a byte that is none, `\\` for a backslash. */
+/** Formats bytes for display, with `\xNN` for non-text bytes and `\\` for a backslash. */
 export function escaped(bytes: Uint8Array): string {
   let out = ''
   for (let at = 0; at < bytes.length; ) {
@@ -39,7 +39,7 @@ export function escaped(bytes: Uint8Array): string {
   return out
 }
 
-/** The length of the UTF-8 character that begins here, by its first byte; 0 if none does. */
+/** Returns the length of the UTF-8 sequence that starts at `at`, or 0 if it is invalid. */
 function utf8Length(bytes: Uint8Array, at: number): number {
   const first = bytes[at] ?? 0
   const length = first < 0x80 ? 1 : first < 0xc2 ? 0 : first < 0xe0 ? 2 : first < 0xf0 ? 3 : first < 0xf5 ? 4 : 0
@@ -48,7 +48,7 @@ function utf8Length(bytes: Uint8Array, at: number): number {
 
 export class BadEscape extends Error {}
 
-/** The reverse of `escaped`. Throws BadEscape. */
+/** Parses the output of `escaped`. Throws `BadEscape` for an invalid escape sequence. */
 export function unescaped(text: string): Uint8Array {
   const pieces: number[] = []
   for (let at = 0; at < text.length; ) {
@@ -64,7 +64,7 @@ export function unescaped(text: string): Uint8Array {
   return Uint8Array.from(pieces)
 }
 
-/** What is wrong with text that stands for bytes; null: nothing. */
+/** Returns an error message if the text has an invalid escape sequence, or null. */
 export function complaint(text: string): string | null {
   try {
     unescaped(text)
@@ -75,7 +75,7 @@ export function complaint(text: string): string | null {
   }
 }
 
-/** For a path or a query: everything but letters, digits and `-._~` as %NN. */
+/** Percent-encodes everything except letters, digits and `-._~`, for use in a path or query. */
 export function percentEncoded(bytes: Uint8Array): string {
   return Array.from(bytes, (byte) =>
     /[A-Za-z0-9\-._~]/.test(String.fromCharCode(byte)) ? String.fromCharCode(byte) : `%${hex(byte).toUpperCase()}`,
@@ -83,8 +83,9 @@ export function percentEncoded(bytes: Uint8Array): string {
 }
 
 /**
- * A key below /kv/. Browsers take `.` and `..` out of paths, written as %2E too, so a part of the key
- * that is only dots cannot be asked for; null then.
+ * Encodes a key as one URL path segment.
+ *
+ * Returns null for the keys `.` and `..`, because browsers remove these segments even when written with %2E.
  */
 export function keyPath(key: Uint8Array): string | null {
   const path = percentEncoded(key)
@@ -105,7 +106,7 @@ export function toBase64(bytes: Uint8Array): string {
 
 export type HexLine = { offset: string; hex: string; text: string }
 
-/** A hex dump, 16 bytes a line, of at most `most` bytes. */
+/** Returns a hex dump of the first `most` bytes, with 16 bytes per line. */
 export function hexLines(bytes: Uint8Array, most: number): HexLine[] {
   const lines: HexLine[] = []
   for (let at = 0; at < Math.min(bytes.length, most); at += 16) {

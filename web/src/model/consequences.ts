@@ -1,4 +1,4 @@
-// What an operator's action will do, in sentences: shown before it is confirmed.
+// Describes the effects of an operator action for its confirmation dialog.
 
 import type { Action } from '../api/actions'
 import type { ClusterDocument } from './documents'
@@ -125,7 +125,7 @@ function ofJoin(gid: number, nodes: readonly string[], now: ClusterDocument): Co
   }
 }
 
-/** What the operator has still to choose; null: nothing. */
+/** Returns the reason why the action cannot be submitted yet, or null. */
 export function incomplete(action: Action, now: ClusterDocument): string | null {
   switch (action.kind) {
     case 'join':

@@ -1,4 +1,4 @@
-// What a node sends: the documents of /cluster and /events, as docs/http.md has them.
+// Types of the JSON documents from /cluster and /events. See docs/http.md.
 
 export type Percentiles = { p50: number | null; p99: number | null }
 
@@ -13,7 +13,7 @@ export type NodeDocument = {
   client: string | null
   http: string | null
   leads: number[]
-  /** Writes that it has yet to hand over, and of which keys it keeps any; older nodes do not say. */
+  /** Undelivered hinted writes, and the prefixes that use hinted handoff. Older nodes omit the field. */
   kept?: { prefixes: string[]; keys: number; bytes: number; oldest_seconds: number | null; damaged: number } | null
   health: 'alive' | 'suspect' | 'dead' | null
   roomy: boolean | null
@@ -39,7 +39,7 @@ export type GroupDocument = {
   gid: number
   role: 'controller' | 'store'
   leader: string | null
-  /** What it lacks if it has no leader, and what to do; older nodes do not say. */
+  /** Why the group has no leader, and how to fix it. Older nodes omit the field. */
   needs?: string | null
   term: number
   commit: number
@@ -72,11 +72,11 @@ export type ClusterDocument = {
   at: string
   by: string
   config: { number: number; shards: number; groups: number[] }
-  /** Which nodes are missing for a majority, and what starts them; older nodes do not say. */
+  /** The nodes needed to restore a quorum, and how to start them. Older nodes omit the field. */
   outage?: string | null
-  /** Groups that the loss of one zone, rack or host would stop, and need not. */
+  /** Groups whose placement needlessly lets the loss of one zone, rack or host stop them. */
   warnings?: string[]
-  /** What the cluster does next by itself, and why. */
+  /** The next self-healing steps, with their reasons. */
   healing?: string[]
   nodes: NodeDocument[]
   groups: GroupDocument[]
@@ -90,7 +90,7 @@ export type ClusterDocument = {
   }
 }
 
-/** How busy the cluster was before the page was opened, as its nodes remember it: /cluster/past. */
+/** The response of /cluster/past: load samples from before the page was opened. */
 export type PastDocument = {
   step_seconds: number
   samples: {

@@ -1,4 +1,4 @@
-// A value as it is edited: as text, or as base64 where it is no text. Pure.
+// A value being edited, either as text or, for binary data, as base64.
 
 import { shownLines, withEndsOf } from './lines'
 import { fromBase64, sameBytes, textOf, toBase64, bytesOf } from './bytes'
@@ -7,13 +7,13 @@ export type Form = 'text' | 'base64'
 export type Draft = {
   form: Form
   content: string
-  before?: string // the text that it was made from, if its lines do not all end with \n
+  before?: string // the original text, if it has line endings other than \n
 }
 
 export const VALUE_BYTES_MAX = 1024 * 1024
 export const KEY_BYTES_MAX = 4096
 
-/** As text where it can be. */
+/** Creates a draft, as text if possible and as base64 otherwise. */
 export function draftOf(value: Uint8Array): Draft {
   const text = textOf(value)
   if (text === null || text.includes('\0')) return { form: 'base64', content: toBase64(value) }
@@ -21,7 +21,7 @@ export function draftOf(value: Uint8Array): Draft {
   return content === text ? { form: 'text', content } : { form: 'text', content, before: text }
 }
 
-/** The bytes that it stands for; a string says what is wrong. */
+/** Returns the draft's bytes, or an error message if the draft is invalid. */
 export function bytesOfDraft(draft: Draft): Uint8Array | string {
   if (draft.form === 'text') {
     return bytesOf(draft.before === undefined ? draft.content : withEndsOf(draft.before, draft.content))
@@ -34,7 +34,7 @@ export function bytesOfDraft(draft: Draft): Uint8Array | string {
   }
 }
 
-/** In the other form; the same draft if it cannot be shown so. */
+/** Converts the draft to `form`. Returns it unchanged if that is not possible. */
 export function inForm(draft: Draft, form: Form): Draft {
   const value = bytesOfDraft(draft)
   if (typeof value === 'string' || form === draft.form) return draft
@@ -48,7 +48,7 @@ export function changed(draft: Draft, value: Uint8Array): boolean {
   return typeof now === 'string' || !sameBytes(now, value)
 }
 
-/** What is wrong with a value's length, or a key's; null: nothing. */
+/** Returns an error message if the key or value exceeds its size limit, or null. */
 export function tooLong(what: 'key' | 'value', bytes: Uint8Array): string | null {
   const most = what === 'key' ? KEY_BYTES_MAX : VALUE_BYTES_MAX
   return bytes.length > most ? `The ${what} is ${bytes.length} bytes long; the limit is ${most} bytes.` : null

@@ -1,4 +1,4 @@
-// Figures and times as people read them.
+// Human-readable formatting of numbers and times.
 
 const whole = new Intl.NumberFormat('en', { maximumFractionDigits: 0 })
 
@@ -8,13 +8,13 @@ export function count(value: number | null | undefined): string {
   return value === null || value === undefined ? NONE : whole.format(value)
 }
 
-/** A rate: one decimal below ten. */
+/** Formats a rate, with one decimal place for values below 10. */
 export function rate(value: number | null | undefined): string {
   if (value === null || value === undefined) return NONE
   return value > 0 && value < 10 ? value.toFixed(1).replace(/\.0$/, '') : whole.format(value)
 }
 
-/** Milliseconds, which are upper bounds of buckets. */
+/** Formats a latency in milliseconds. The values are upper bounds of histogram buckets. */
 export function milliseconds(value: number | null | undefined): string {
   if (value === null || value === undefined) return NONE
   return value >= 1000 ? `${trimmed(value / 1000)} s` : `${trimmed(value)} ms`
@@ -34,7 +34,7 @@ export function bytes(value: number): string {
   return `${unit === 0 ? Math.round(value) : value.toFixed(value < 10 ? 1 : 0)} ${units[unit]}`
 }
 
-/** How long, in its two largest units. */
+/** Formats a duration using its two largest units. */
 export function duration(seconds: number | null | undefined): string {
   if (seconds === null || seconds === undefined) return NONE
   if (seconds < 10 && seconds % 1 !== 0) return `${seconds.toFixed(1)} s`
@@ -45,7 +45,7 @@ export function duration(seconds: number | null | undefined): string {
   return m > 0 ? `${m} min ${s} s` : `${s} s`
 }
 
-/** The time of day of an ISO date, by the reader's clock. */
+/** Formats an ISO timestamp as the time of day in the browser's time zone. */
 export function timeOfDay(at: string): string {
   const date = new Date(at)
   return Number.isNaN(date.getTime()) ? at : date.toLocaleTimeString('en-GB')
@@ -55,7 +55,7 @@ export function plural(number: number, one: string, many = `${one}s`): string {
   return `${whole.format(number)} ${number === 1 ? one : many}`
 }
 
-/** `0–3, 7, 9–12` of sorted whole numbers. */
+/** Formats sorted integers as ranges, such as `0–3, 7, 9–12`. */
 export function ranges(numbers: readonly number[]): string {
   const parts: string[] = []
   for (let at = 0; at < numbers.length; ) {
@@ -67,7 +67,7 @@ export function ranges(numbers: readonly number[]): string {
   return parts.join(', ')
 }
 
-/** `a, b and c` */
+/** Joins names as `a, b and c`. */
 export function listed(names: readonly string[]): string {
   if (names.length < 2) return names[0] ?? ''
   return `${names.slice(0, -1).join(', ')} and ${names[names.length - 1]}`

@@ -1,6 +1,6 @@
-// Where the keyboard goes in a grid of tiles. Pure.
+// Keyboard navigation in a grid of tiles.
 
-/** The tile after this key; null if the key means nothing here. */
+/** Returns the tile that has focus after a key press, or null if the key is not a navigation key. */
 export function moved(key: string, at: number, count: number, columns: number): number | null {
   const last = count - 1
   switch (key) {

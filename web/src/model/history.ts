@@ -1,4 +1,4 @@
-// What the charts draw: a few minutes of samples, about one a second.
+// Time series for the charts: a few minutes of samples, about one per second.
 
 import type { ClusterDocument, PastDocument } from './documents'
 
@@ -14,20 +14,20 @@ export type Sample = {
 }
 
 export const WINDOW_SECONDS = 300
-const PAUSE_SECONDS = 0.85 // snapshots come more often while shards move
-const GAP_SECONDS = 11 // two steps of what the nodes remember
+const PAUSE_SECONDS = 0.85 // minimum sample interval; snapshots arrive faster during migrations
+const GAP_SECONDS = 11 // two sampling intervals of /cluster/past
 
 const nothing = (at: number): Sample => ({
   at, reads: null, writes: null, rejected: null,
   readMedian: null, readTail: null, writeMedian: null, writeTail: null,
 })
 
-/** With this snapshot; a hole where none came for some seconds. */
+/** Appends a sample for the snapshot, and inserts a gap if none arrived for `GAP_SECONDS`. */
 export function sampled(history: readonly Sample[], now: ClusterDocument): readonly Sample[] {
   const at = Date.parse(now.at) / 1000
   const last = history[history.length - 1]
   if (Number.isNaN(at) || (last !== undefined && at - last.at < PAUSE_SECONDS && at >= last.at)) return history
-  // The clock of another node may be behind: what was drawn after its time is not drawn twice.
+  // Another node's clock may be behind. Drop samples newer than this one so that no interval is drawn twice.
   const kept = history.filter((sample) => sample.at < at && sample.at > at - WINDOW_SECONDS)
   const hole = kept.length > 0 && at - kept[kept.length - 1]!.at > GAP_SECONDS
   const known = now.nodes.some((node) => node.reads_per_second !== null)
@@ -45,7 +45,7 @@ export function sampled(history: readonly Sample[], now: ClusterDocument): reado
   return hole ? [...kept, nothing(at - GAP_SECONDS + 1), sample] : [...kept, sample]
 }
 
-/** With what the nodes remember of the time when nobody looked. */
+/** Fills in periods without local samples from the history that the nodes retain. */
 export function remembered(history: readonly Sample[], past: PastDocument): readonly Sample[] {
   const known = history.filter((sample) => sample.reads !== null)
   const before = past.samples
@@ -67,12 +67,12 @@ export function remembered(history: readonly Sample[], past: PastDocument): read
   })
 }
 
-/** Columns for the chart: times, then a series a field. */
+/** Returns the chart's columns: the timestamps, followed by one series per field. */
 export function columns(history: readonly Sample[], fields: readonly (keyof Sample)[]): (number | null)[][] {
   return [history.map((sample) => sample.at), ...fields.map((field) => history.map((sample) => sample[field]))]
 }
 
-/** The largest of a field, and the newest. */
+/** Returns the maximum and the latest value of a field. */
 export function extent(history: readonly Sample[], field: keyof Sample): { most: number | null; last: number | null } {
   const known = history.map((sample) => sample[field]).filter((value): value is number => value !== null)
   return { most: known.length > 0 ? Math.max(...known) : null, last: history[history.length - 1]?.[field] ?? null }

@@ -1,15 +1,16 @@
-// Line ends. A browser's field has only \n, whatever stood there: what is saved gets back what it had. Pure.
+// Preserves line endings. A textarea normalizes them to \n, so the original endings are restored on save.
 
 const ENDS = /(\r\n|\r|\n)/
 
-/** As a field shows it. */
+/** Normalizes line endings to \n, as a textarea does. */
 export function shownLines(text: string): string {
   return text.replace(/\r\n?/g, '\n')
 }
 
 /**
- * Edited text with the line ends of the text that it was made from. Lines that were not touched, at the beginning and
- * at the end, keep their own; the others get the one that most lines have.
+ * Restores the line endings of `before` in the edited text.
+ *
+ * Unchanged lines at the start and end keep their own endings. All other lines get the most common ending.
  */
 export function withEndsOf(before: string, edited: string): string {
   const pieces = before.split(ENDS)
@@ -30,14 +31,14 @@ export function withEndsOf(before: string, edited: string): string {
     .join('')
 }
 
-/** The line end that most lines of a text have. */
+/** Returns the most common line ending in the text. */
 export function usualEnd(text: string): string {
   const ends = text.match(/\r\n|\r|\n/g) ?? []
   const count = (end: string) => ends.filter((each) => each === end).length
   return ['\n', '\r\n', '\r'].reduce((best, end) => (count(end) > count(best) ? end : best))
 }
 
-/** What is said of a text whose lines do not end as a field shows it; null: they do. */
+/** Returns a hint about the text's line endings, or null if they are all \n. */
 export function ofEnds(text: string): string | null {
   if (!text.includes('\r')) return null
   const all = new Set(text.match(/\r\n|\r|\n/g))

@@ -1,12 +1,14 @@
-// The log of events, through reconnections and restarts of the node that tells it.
+// The event log, deduplicated across reconnections and node restarts.
 
 import type { EventDocument } from './documents'
 
 export const EVENTS_MAX = 1000
 
 /**
- * What makes an event the same one. A node numbers its events anew in each of its lives, and when it
- * comes back it notices again who leads: a term has one leader, so that is no news.
+ * Returns the deduplication key of an event.
+ *
+ * A restarted node numbers its events from the beginning and reports the current leaders again. A term has at most one
+ * leader, so the group and term identify a leader event.
  */
 export function identity(event: EventDocument): string {
   if (event.kind === 'leader') return `leader ${event.gid} ${event.term}`
@@ -14,7 +16,7 @@ export function identity(event: EventDocument): string {
   return `${event.number} ${event.at} ${event.text}`
 }
 
-/** With this event, newest last; the same array if it is known. */
+/** Inserts the event in chronological order. Returns the same array if the event is a duplicate. */
 export function logged(events: readonly EventDocument[], event: EventDocument): readonly EventDocument[] {
   const same = identity(event)
   for (let at = events.length - 1; at >= 0; at--) if (identity(events[at]!) === same) return events
@@ -26,7 +28,7 @@ export function logged(events: readonly EventDocument[], event: EventDocument): 
 
 export type Weight = 'bad' | 'warn' | 'good' | 'plain'
 
-/** How much an event asks for attention. */
+/** Returns the severity of an event. */
 export function weightOf(event: EventDocument): Weight {
   if (event.kind === 'leaderless' || event.kind === 'replica') return 'bad'
   if (event.kind === 'node') return event.is === 'silent' ? 'bad' : event.is === 'restarted' ? 'warn' : 'good'
@@ -45,7 +47,7 @@ export const KINDS: Record<string, string> = {
   disk: 'Disk',
 }
 
-/** Which filter an event is under. */
+/** The event kinds that each filter selects. */
 export const FILTERS: Record<string, readonly string[]> = {
   Elections: ['leader', 'leaderless'],
   Migrations: ['shard', 'config'],
@@ -53,7 +55,7 @@ export const FILTERS: Record<string, readonly string[]> = {
   Membership: ['members'],
 }
 
-/** The events of these filters (all if none is chosen) whose text has the words, newest first. */
+/** Returns the events that match the filters (all, if none is selected) and contain `words`, newest first. */
 export function filtered(events: readonly EventDocument[], filters: ReadonlySet<string>, words: string) {
   const kinds = new Set([...filters].flatMap((name) => FILTERS[name] ?? []))
   const wanted = words.trim().toLowerCase()

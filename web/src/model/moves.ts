@@ -1,4 +1,4 @@
-// Moves of shards, told from one snapshot to the next.
+// Tracks shard migrations across successive cluster snapshots.
 
 import type { ClusterDocument, ShardDocument } from './documents'
 
@@ -18,12 +18,12 @@ export type Move = {
   from: number
   to: number
   config: number
-  step: number // index into STEPS: the one that it is in
+  step: number // index of the current step in STEPS
   startedAt: string
-  seenAt: (string | null)[] // of each step, when it was first seen; null: not seen, it was too quick
-  share: number // how much is done, from 0 to 1; it never falls
-  bytesCopied: number // about
-  bytesLeft: number // about; 0 while it is not known: what is not in tables yet is not counted
+  seenAt: (string | null)[] // when each step was first observed, or null if it was not
+  share: number // progress from 0 to 1; never decreases
+  bytesCopied: number // estimate
+  bytesLeft: number // estimate, or 0 if unknown; excludes data not yet flushed to tables
   bytesPerSecond: number
   endedAt: string | null
 }
@@ -33,14 +33,14 @@ export type Moves = { owners: readonly (number | null)[]; active: readonly Move[
 export const NO_MOVES: Moves = { owners: [], active: [], past: [] }
 const PAST_MAX = 30
 
-/** The group that has or had the shard and gives it away; null if there is none. */
+/** Returns the source group of the shard's migration, or null if there is none. */
 function sourceOf(shard: ShardDocument): number | null {
   const giving = shard.holders.find((held) => held.gid !== shard.owner)
   const taking = shard.holders.find((held) => held.gid === shard.owner)
   return giving?.gid ?? taking?.other ?? null
 }
 
-/** Which of STEPS a shard is in. */
+/** Returns the index of the shard's current step in STEPS. */
 export function stepOf(shard: ShardDocument): number {
   const taking = shard.holders.find((held) => held.gid === shard.owner)
   const giving = shard.holders.find((held) => held.gid !== shard.owner)
@@ -50,7 +50,7 @@ export function stepOf(shard: ShardDocument): number {
   return taking?.progress === 'rows' ? 1 : 0
 }
 
-/** What is known of moves after this snapshot. */
+/** Updates the tracked migrations from a new snapshot. */
 export function followed(moves: Moves, now: ClusterDocument): Moves {
   const active = new Map(moves.active.map((move) => [move.shard, move]))
   const past = [...moves.past]
@@ -59,7 +59,7 @@ export function followed(moves: Moves, now: ClusterDocument): Moves {
     const before = moves.owners[shard.shard]
     const from = before !== undefined && before !== null && before !== shard.owner ? before : sourceOf(shard)
     if (shard.owner === null) {
-      active.delete(shard.shard) // it goes to nobody: that is no move
+      active.delete(shard.shard) // unassigning a shard is not a migration
       continue
     }
     if (move !== undefined && move.to !== shard.owner) {
@@ -103,7 +103,7 @@ function begun(shard: ShardDocument, from: number, now: ClusterDocument): Move {
 
 function progressed(move: Move, shard: ShardDocument, at: string): Move {
   const taking = shard.holders.find((held) => held.gid === shard.owner)
-  // Without a word of the leaders (an election, say) nothing has moved that we know of.
+  // If no leader reports the shard, for example during an election, assume that it has made no progress.
   const step = shard.phase === 'unknown' ? move.step : Math.max(move.step, stepOf(shard))
   const left = step === 1 ? (taking?.bytes_left ?? 0) : 0
   const perSecond = taking?.bytes_per_second ?? 0
@@ -123,13 +123,13 @@ function progressed(move: Move, shard: ShardDocument, at: string): Move {
 
 const MUCH = 8 * 1024 * 1024
 
-/** Rows are most of a move. While it is not known how many are left, the bar goes ever slower. */
+/** Estimates progress. Copying dominates; while the remaining size is unknown, the bar gradually slows down. */
 function shareOf(step: number, copied: number, left: number): number {
   const rows = left > 0 ? copied / (copied + left) : 0.6 * (1 - Math.exp(-copied / MUCH))
   return [0.02, 0.05 + 0.75 * rows, 0.85, 0.92, 0.97, 1][step] ?? 1
 }
 
-/** A move in one sentence, for a progress bar's text. */
+/** Describes a migration for the accessible label of its progress bar. */
 export function sentence(move: Move): string {
   const place = `shard ${move.shard} from group ${move.from} to group ${move.to}`
   return `${place}: ${STEPS[move.step]?.what ?? ''}`

@@ -1,14 +1,14 @@
-// Server-sent events of `/watch`, read piece by piece. An EventSource would not do: it cannot say that a page of the
-// node's own asks.
+// Incremental parser for the server-sent events of `/watch`. EventSource cannot be used because it cannot send the CSRF
+// header.
 
 import { bytesOf, fromBase64 } from './bytes'
 
-/** A key that changed; null: it has begun, so what changed before may have been missed. */
+/** A changed key, or null when the watch has just started and earlier changes may have been missed. */
 export type News = Uint8Array | null
 
 type Row = { key?: string; key_base64?: string }
 
-/** Takes pieces of the stream, and gives what they tell. */
+/** Parses chunks of the stream into change events. */
 export class NewsReader {
   private rest = ''
 

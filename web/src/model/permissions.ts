@@ -1,4 +1,4 @@
-// Which key prefixes the current user may list. Pure; the node enforces the permissions.
+// Computes the key prefixes that the current user may list. The node enforces the permissions.
 
 import type { UserDocument } from './documents'
 
@@ -11,7 +11,7 @@ export function readablePrefixes(user: UserDocument): string[] {
 /**
  * Returns the prefix to list when the user asks for `wanted`.
  *
- * The node refuses a listing that could include a forbidden key, so a prefix that is too short is
+ * The node rejects a listing that could include a forbidden key, so a prefix that is too short is
  * extended to the first readable one. Any other prefix is left for the node to authorize.
  */
 export function narrowed(wanted: string, readable: readonly string[]): string {

@@ -1,11 +1,11 @@
-// Where one is on the page, by the fragment of its address: a view, and in *Keys* the key that is open. Pure.
+// Routing by URL fragment. The fragment selects the view and, in the Keys view, the open key.
 
 import { percentEncoded } from './bytes'
 
 export const VIEWS = { overview: 'Overview', shards: 'Shards', keys: 'Keys', events: 'Events' } as const
 export type ViewName = keyof typeof VIEWS
 
-/** What is open beside the list of keys. */
+/** The content of the panel next to the key list. */
 export type Open = { kind: 'nothing' } | { kind: 'new' } | { kind: 'key'; key: Uint8Array }
 
 export function viewOf(fragment: string): ViewName {
@@ -28,7 +28,7 @@ export function fragmentOf(open: Open): string {
   return open.kind === 'key' ? KEY + percentEncoded(open.key) : open.kind === 'new' ? NEW : hrefOf('keys')
 }
 
-/** Bytes as they stand in an address. Whatever is not encoded stands for itself. */
+/** Decodes percent-encoded bytes. Other characters are encoded as UTF-8. */
 function percentDecoded(text: string): Uint8Array {
   const encoder = new TextEncoder()
   const pieces = text.split(/(%[0-9a-fA-F]{2})/)

@@ -1,8 +1,8 @@
-// Key to shard, as shardkv/routing.py does it: slots as in Redis Cluster, in contiguous ranges.
+// Maps keys to shards like shardkv/routing.py: Redis Cluster hash slots, split into contiguous ranges.
 
 const SLOTS = 16384
 
-/** The bytes between the first `{` and the next `}`; all if there are none. */
+/** Returns the bytes between the first `{` and the next `}`, or the whole key if there are none. */
 export function hashTag(key: Uint8Array): Uint8Array {
   const start = key.indexOf(0x7b)
   if (start < 0) return key

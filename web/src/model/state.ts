@@ -1,4 +1,4 @@
-// All that the page knows, and how each message changes it. Pure.
+// The application state and its reducer.
 
 import type { ClusterDocument, EventDocument, PastDocument, ShardDocument } from './documents'
 import { remembered, type Sample, sampled } from './history'
@@ -8,8 +8,8 @@ import { followed, type Moves, NO_MOVES } from './moves'
 export type Connection =
   | { state: 'connecting' }
   | { state: 'live' }
-  | { state: 'resting' } // nobody looks at the page: it lets go of its connection
-  | { state: 'stranger' } // the node asks who this is
+  | { state: 'resting' } // the tab is hidden and has closed its connection
+  | { state: 'stranger' } // the node requires a login
   | { state: 'lost'; since: number; why: string } // milliseconds since the epoch
 
 export type State = {
@@ -18,8 +18,8 @@ export type State = {
   moves: Moves
   history: readonly Sample[]
   connection: Connection
-  addresses: ReadonlyMap<string, string> // node -> where its page is, when it last said so
-  version: string | null // of the node when the page was opened: the page's own
+  addresses: ReadonlyMap<string, string> // last known HTTP address of each node
+  version: string | null // the node's version at page load, which is also the UI's version
 }
 
 export type Message =
@@ -28,8 +28,8 @@ export type Message =
   | { kind: 'lost'; at: number; why: string }
   | { kind: 'resting' }
   | { kind: 'stranger' }
-  | { kind: 'history'; history: readonly Sample[] } // kept by the browser over a reload
-  | { kind: 'past'; document: PastDocument } // kept by the nodes
+  | { kind: 'history'; history: readonly Sample[] } // restored from session storage after a reload
+  | { kind: 'past'; document: PastDocument } // fetched from /cluster/past
 
 export const EMPTY: State = {
   cluster: null,
@@ -43,7 +43,12 @@ export const EMPTY: State = {
 
 const NO_SHARDS: readonly ShardDocument[] = []
 
-/** All shards; the same empty list each time while the cluster is not known: whoever looks at a new one is drawn for ever. */
+/**
+ * Returns all shards.
+ *
+ * Until the first snapshot, this always returns the same empty array. A new array on each call would make subscribers
+ * re-render forever.
+ */
 export function shardsOf(state: State): readonly ShardDocument[] {
   return state.cluster?.shards ?? NO_SHARDS
 }
@@ -57,7 +62,7 @@ export function reduced(state: State, message: Message): State {
       return events === state.events ? state : { ...state, events }
     }
     case 'lost': {
-      // The first moment counts, however often it is tried again.
+      // Keep the time of the first failure across retries.
       const since = state.connection.state === 'lost' ? state.connection.since : message.at
       return { ...state, connection: { state: 'lost', since, why: message.why } }
     }
@@ -73,10 +78,10 @@ export function reduced(state: State, message: Message): State {
 }
 
 function seen(state: State, now: ClusterDocument): State {
-  // The cluster is shown to who has logged in in another tab; its keys are not.
+  // After a login in another tab, snapshots arrive here too, but this tab must still log in to access keys.
   const stays = state.connection.state === 'live' || state.connection.state === 'stranger'
   const live: Connection = stays ? state.connection : { state: 'live' }
-  // A node that has no view yet (it was just started) knows less than the page does.
+  // A node that has just started reports no shards yet. Keep the migration state that the page already has.
   const blank = now.shards.length === 0 && state.cluster !== null && state.cluster.shards.length > 0
   return {
     ...state,
@@ -93,7 +98,7 @@ function versionOf(now: ClusterDocument): string | null {
   return now.nodes.find((node) => node.node === now.by)?.version ?? null
 }
 
-/** The version that the node has come back with, if it is not the page's; null: the page is its own. */
+/** Returns the node's version if it has changed since page load, or null. */
 export function newVersion(state: State): string | null {
   const now = state.cluster === null ? null : versionOf(state.cluster)
   return now !== null && state.version !== null && now !== state.version ? now : null

@@ -1,4 +1,4 @@
-// Parsing and display of a key's TTL. Pure.
+// Parsing and display of a key's TTL.
 
 import { duration } from './format'
 

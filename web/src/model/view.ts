@@ -1,4 +1,4 @@
-// What is drawn, from what nodes say.
+// Derives badges, labels and summaries from cluster snapshots.
 
 import type { ClusterDocument, GroupDocument, NodeDocument, ReplicaDocument } from './documents'
 import { duration, listed, plural } from './format'
@@ -15,7 +15,7 @@ export function nodeBadge(node: NodeDocument): Badge {
   return node.health === 'dead' ? { tone: 'bad', text: 'DEAD', more } : { tone: 'warn', text: 'SUSPECT', more }
 }
 
-/** What keeps a node that responds from serving normally, or null. */
+/** Returns a badge for a node that responds but cannot serve normally, or null. */
 export function troubleBadge(node: NodeDocument): Badge | null {
   if (node.state === 'silent') return null
   if (node.state !== 'running') return { tone: 'warn', text: node.state }
@@ -35,13 +35,13 @@ export function placementBadge({ placement }: NodeDocument): Badge | null {
   return null
 }
 
-/** The writes that only this node has; null: there are none. */
+/** Returns a badge for the node's undelivered hinted writes, or null if it has none. */
 export function keptBadge({ kept }: NodeDocument): Badge | null {
   if (!kept?.keys) return null
   return { tone: 'warn', text: `hinted writes for ${plural(kept.keys, 'key')}`, more: `stored only on this node; oldest: ${duration(kept.oldest_seconds)}` }
 }
 
-/** Of the keys whose writes any node keeps while a majority is away. */
+/** Returns the prefixes for which any node accepts hinted writes while a quorum is unavailable. */
 export function keptPrefixes(now: ClusterDocument | null): string[] {
   return now?.nodes.flatMap((node) => node.kept?.prefixes ?? []) ?? []
 }
@@ -51,7 +51,7 @@ export type Cell =
   | { kind: 'silent' }
   | { kind: 'replica'; role: string; tone: Tone; replica: ReplicaDocument }
 
-/** What a node is to a group. */
+/** Returns the node's role in the group. */
 export function cellOf(group: GroupDocument, node: NodeDocument): Cell {
   const replica = group.replicas.find((each) => each.node === node.node)
   const member = [group.voters, group.outgoing, group.learners].some((names) => names.includes(node.node))
@@ -63,7 +63,7 @@ export function cellOf(group: GroupDocument, node: NodeDocument): Cell {
   return { kind: 'replica', role, tone, replica }
 }
 
-/** How a group is. */
+/** Returns the group's health. */
 export function groupBadge(group: GroupDocument, nodes: readonly NodeDocument[]): Badge {
   if (group.leader === null) return { tone: 'bad', text: 'no leader', more: group.needs ?? 'the group is unavailable' }
   const answering = new Set(nodes.filter((node) => node.state !== 'silent').map((node) => node.node))
@@ -86,19 +86,19 @@ export function groupName(gid: number): string {
   return gid === 0 ? 'Controller' : `Group ${gid}`
 }
 
-/** The class that has a group's colour; there are ten, in turn. */
+/** Returns the CSS class for a group's color. The 10 colors repeat. */
 export function groupColour(gid: number | null): string {
   return gid === null ? 'g-none' : gid === 0 ? 'g-controller' : `g${(gid - 1) % 10}`
 }
 
-/** The shards of each group by the configuration, and of nobody. */
+/** Returns the shards of each group in the configuration. Unassigned shards are listed under null. */
 export function shardsByGroup(now: ClusterDocument): Map<number | null, number[]> {
   const found = new Map<number | null, number[]>(now.config.groups.map((gid) => [gid, []]))
   for (const { shard, owner } of now.shards) found.set(owner, [...(found.get(owner) ?? []), shard])
   return found
 }
 
-/** The whole cluster in a sentence: the worst first. */
+/** Summarizes cluster health in one line, with the most severe problems first. */
 export function standing(now: ClusterDocument): Badge {
   const silent = now.nodes.filter((node) => node.state === 'silent').map((node) => node.node)
   const leaderless = now.groups.filter((group) => group.leader === null).map((group) => groupName(group.gid))
@@ -126,7 +126,7 @@ export function standing(now: ClusterDocument): Badge {
   return { tone: underWay.length > 0 ? 'idle' : 'good', text: [all, ...underWay].join('; ') }
 }
 
-/** Pages of the other nodes, as far as they were ever told. */
+/** Returns the web UI URLs of the other nodes whose addresses are known. */
 export function otherPages(
   addresses: ReadonlyMap<string, string>,
   own: string | null,
@@ -135,13 +135,13 @@ export function otherPages(
   return [...addresses].filter(([node]) => node !== own).map(([node, http]) => [node, `${protocol}//${http}/`])
 }
 
-/** Nodes that may lead a group instead of the one that does. */
+/** Returns the nodes to which the group's leadership can be transferred. */
 export function successors(group: GroupDocument, now: ClusterDocument): string[] {
   const answering = new Set(now.nodes.filter((node) => node.state === 'running').map((node) => node.node))
   return group.voters.filter((name) => name !== group.leader && answering.has(name))
 }
 
-/** The least id that no group has or had, as far as is known here. */
+/** Returns a group ID that is higher than every ID in the snapshot. */
 export function nextGid(now: ClusterDocument): number {
   return Math.max(0, ...now.config.groups, ...now.groups.map((group) => group.gid)) + 1
 }

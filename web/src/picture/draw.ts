@@ -1,4 +1,4 @@
-// The drawings as SVG text: a strip of the whole run, its lanes, and who hears whom. Pure.
+// Renders the overview strip, the timeline lanes and the network diagram as SVG strings.
 
 import {
   type Band, type Moment, bands, cutAt, cutOffs, endOf, membersOf, moments, named, rivalries, seconds, stretches, upAt,
@@ -7,7 +7,7 @@ import { Blame, End, type GroupRecord, Kind, Role, type RunRecord, TICKS, Up } f
 
 export type View = { from: number; to: number; width: number }
 
-/** All of a run that does not depend on the view, worked out once. */
+/** Precomputed data about a run that does not depend on the view. */
 export type Scene = {
   run: RunRecord
   group: GroupRecord
@@ -21,14 +21,14 @@ export function sceneOf(run: RunRecord, group: GroupRecord): Scene {
   return { run, group, members: membersOf(run, group), bands: bands(run, group), moments: moments(run, group), end: endOf(run) }
 }
 
-const TERMS = 8 // colours; terms further apart share them
+const TERMS = 8 // number of term colors, which then repeat
 const LANE = 62
 const BAND = 32
-const TOP = 46 // for the time axis, and the flag of a broken rule
-const SIGN = 6.4 // about the width of a letter
+const TOP = 46 // space for the time axis and the violation label
+const SIGN = 6.4 // approximate character width in pixels
 const CLIENT = 21
 const CLIENTS_MAX = 12
-const APPENDS_MAX = 160 // more of them in a view are a grey cloud
+const APPENDS_MAX = 160 // more arrows than this in one view are unreadable
 const VOTES_MAX = 80
 const DOT = 22
 
@@ -77,7 +77,7 @@ const hatch = `<defs>
 
 export type Drawn = { svg: string; height: number }
 
-/** The lanes of a view. */
+/** Renders the timeline, with one lane per server. */
 export function lanes(scene: Scene, view: View): Drawn {
   const { run, members } = scene
   const at = scale(view)
@@ -120,7 +120,7 @@ export function lanes(scene: Scene, view: View): Drawn {
     const y = row.get(server)! + BAND + 2
     for (const cut of cutOffs(run, server, members)) {
       if (!seen(cut.from, cut.to)) continue
-      // Who is down is not cut off as well.
+      // Do not mark a server as partitioned while it is down.
       if (down.some((one) => one.server === server && one.from <= cut.from && one.to >= cut.to)) continue
       const [x, width] = box(cut.from, cut.to)
       const from = cut.others.length === members.length - 1 ? 'all' : named(run, cut.others).replace(/^servers? /, '')
@@ -135,7 +135,7 @@ export function lanes(scene: Scene, view: View): Drawn {
   let height = TOP + members.length * LANE
   const both = rivalries(scene.bands).filter((one) => seen(one.from, one.to))
   if (both.length) {
-    let room = view.width - 10 // up to where words may go: those of what is wrong come first
+    let room = view.width - 10 // right edge available for labels; violations are placed first
     for (const one of both.sort((one, other) => Number(other.terms[0] === other.terms[1]) - Number(one.terms[0] === one.terms[1]) || other.from - one.from)) {
       const [x, width] = box(one.from, one.to)
       const same = one.terms[0] === one.terms[1]
@@ -175,7 +175,7 @@ function arrows({ group }: Scene, view: View, row: Map<number, number>): string[
   const seen = group.messages.filter(([began, ended]) => began <= view.to && Math.max(began, ended) >= view.from)
   const appends = seen.filter((one) => one[2] !== Kind.Vote)
   const votes = seen.filter((one) => one[2] === Kind.Vote)
-  const crowded = votes.length > VOTES_MAX // then only those that were heard
+  const crowded = votes.length > VOTES_MAX // if so, show only the requests that got a response
   const shown = [...(appends.length <= APPENDS_MAX ? appends : []), ...votes.filter((one) => !crowded || one[6] !== End.Silence)]
   return shown.flatMap(([began, ended, kind, source, target, term, end]) => {
     const [from, to] = [row.get(source), row.get(target)]
@@ -191,7 +191,7 @@ function arrows({ group }: Scene, view: View, row: Map<number, number>): string[
   })
 }
 
-/** A dot for what is applied; dots that would lie on each other are one, with the last index. */
+/** Renders a dot for each applied index. Overlapping dots are merged and show the last index. */
 function applies({ group }: Scene, view: View, row: Map<number, number>): string[] {
   const at = scale(view)
   const last = new Map<number, { x: number; index: number }>()
@@ -215,7 +215,7 @@ function applies({ group }: Scene, view: View, row: Map<number, number>): string
   })
 }
 
-/** A bar for each operation of a client, from its call to its answer. */
+/** Renders a bar for each client operation, from invocation to response. */
 function spans({ run, end }: Scene, view: View, top: number): Drawn {
   const at = scale(view)
   const seen = run.spans.filter(([, , began, ended]) => began <= view.to && (ended < 0 ? end : ended) >= view.from)
@@ -241,7 +241,7 @@ function spans({ run, end }: Scene, view: View, top: number): Drawn {
   return { svg: parts.join(''), height: 12 + (clients.length + Number(hidden > 0)) * CLIENT }
 }
 
-/** The whole run, small. */
+/** Renders the overview strip for the whole run. */
 export function strip({ bands: all, members, run, end }: Scene, width: number): Drawn {
   const at = scale({ from: 0, to: end, width })
   const high = members.length > 5 ? 4 : 6
@@ -254,7 +254,7 @@ export function strip({ bands: all, members, run, end }: Scene, width: number): 
   return { svg: parts.join('') + rules.join(''), height }
 }
 
-/** Who hears whom at a moment: servers on a ring, and a line where two hear each other. */
+/** Renders the network at the given time: servers on a ring, with a line for each working link. */
 export function ring({ run, group, members, bands: all }: Scene, at: number): string {
   const cut = cutAt(run, at)
   const up = upAt(run, at)

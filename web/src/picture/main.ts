@@ -1,14 +1,14 @@
-// The page of a run: what was wrong, the lanes, the logs under the cursor, and the story in words.
+// The run viewer. It shows violations, a timeline, the Raft logs at the cursor and the event list.
 
 import './picture.css'
 import { escaped, lanes, momentAt, ring, scale, type Scene, sceneOf, short, strip, termClass, type View } from './draw'
 import { clashes, clock, firstGroup, logAt, type Moment, named, opening, rivalries, seconds, toldSides, upAt } from './model'
 import { Role, type RunRecord, TICKS, Up } from './record'
 
-const GREAT_AT_FIRST = 12 // so many great events the first view shows
+const GREAT_AT_FIRST = 12 // number of major events in the initial view
 const PLAY_MS = 900
-const SLOTS_MAX = 60 // of a log, at a time
-const TOLD = 40 // sentences around the cursor
+const SLOTS_MAX = 60 // log entries shown at a time
+const TOLD = 40 // events listed around the cursor
 
 const run = JSON.parse(document.getElementById('record')!.textContent!) as RunRecord
 const root = document.getElementById('picture')!
@@ -62,15 +62,15 @@ const svg = { strip: find<SVGSVGElement>('.strip'), lanes: find<SVGSVGElement>('
 
 let scene: Scene
 let view: View
-let cursor: number // which moment of the scene, or between two
+let cursor: number // index of the event at or before the current time
 let at: number
 let playing: ReturnType<typeof setInterval> | undefined
 
 function show(group: RunRecord['groups'][number]): void {
   scene = sceneOf(run, group)
-  // Where it began; a run that was right is told from its end.
+  // Start at the first violation. Without one, start where two leaders overlap, or else at the end of the run.
   const wrong = scene.moments.findIndex((moment) => moment.wrong)
-  const [both] = rivalries(scene.bands) // of a run that was right the most that there is to see
+  const [both] = rivalries(scene.bands)
   cursor = wrong >= 0 ? wrong : both ? scene.moments.findLastIndex((moment) => moment.at <= both.from) : scene.moments.length - 1
   const right = root.querySelector('.finding.right')
   if (right && both) {
@@ -160,7 +160,7 @@ function drawStory(): void {
   if (current) list.scrollTop = current.offsetTop - list.clientHeight / 2
 }
 
-/** To an event, with the view behind it. */
+/** Moves the cursor to an event and scrolls the view to it. */
 function go(to: number): void {
   cursor = Math.min(Math.max(to, 0), scene.moments.length - 1)
   at = scene.moments[cursor]?.at ?? 0
@@ -176,7 +176,7 @@ function follow(): void {
   } else drawCursor()
 }
 
-/** To a moment that was pressed, and the event before it. */
+/** Moves the cursor to a time and selects the preceding event. */
 function goTo(when: number): void {
   at = Math.min(Math.max(when, 0), scene.end)
   const next = scene.moments.findIndex((moment) => moment.at > at)
@@ -232,7 +232,7 @@ document.addEventListener('keydown', (event) => {
   const what = keys[event.key]
   const inside = event.target as Element
   if (!what || event.ctrlKey || event.metaKey || event.altKey || inside.closest('select')) return
-  if (event.key === ' ' && inside.closest('button, summary')) return // it presses that
+  if (event.key === ' ' && inside.closest('button, summary')) return // Space activates the focused control
   event.preventDefault()
   if (what !== 'play') play(false)
   doings[what]!(event.shiftKey)
@@ -254,7 +254,7 @@ for (const [where, all] of [[svg.lanes, false], [svg.strip, true]] as const) {
   })
 }
 svg.lanes.addEventListener('wheel', (event) => {
-  if (!event.ctrlKey) return // the page itself scrolls
+  if (!event.ctrlKey) return // let the page scroll
   event.preventDefault()
   zoom(event.deltaY > 0 ? 1.25 : 0.8, momentAt(view, event.clientX - svg.lanes.getBoundingClientRect().left))
 }, { passive: false })

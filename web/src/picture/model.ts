@@ -1,4 +1,4 @@
-// What a record says, at a moment and as a story. Pure: no browser is needed to test it.
+// Derives the state at a given time, and the event list, from a recording. This module does not use the DOM.
 
 import { listed } from '../model/format'
 import { End, type GroupRecord, Kind, Role, type RunRecord, TICKS, Up } from './record'
@@ -8,16 +8,16 @@ export type Stretch = { server: number; from: number; to: number }
 export type Slot = { index: number; term: number; text: string }
 export type Log = { base: number; slots: Slot[]; applied: number }
 
-/** Something that happened, in words. Great ones are what a story is told by. */
+/** An event and its description. `great` marks major events. */
 export type Moment = { at: number; text: string; servers: number[]; great: boolean; wrong?: boolean }
 
-/** Two servers that lead at the same time. */
+/** A period in which two servers are both leaders. */
 export type Rivalry = { from: number; to: number; servers: [number, number]; terms: [number, number] }
 
 export const clock = (at: number): string => (Math.round((at * 1000) / TICKS) / 1000).toFixed(3)
 export const seconds = (at: number): string => `${clock(at)} s`
 
-/** `servers 0 and 2`, `n1 and n3`. */
+/** Formats server names, such as `servers 0 and 2` or `n1 and n3`. */
 export function named(run: RunRecord, servers: readonly number[]): string {
   const names = servers.map((server) => run.servers[server]!)
   const short = names.map((name) => name.replace(/^server /, ''))
@@ -28,14 +28,14 @@ export function named(run: RunRecord, servers: readonly number[]): string {
 
 export const endOf = (run: RunRecord): number => Math.max(Math.round(run.seconds * TICKS), 1, ...run.findings.map((one) => one.at ?? 0))
 
-/** The servers that have ever been in a group, in the order of their names. */
+/** Returns every server that was ever in the group, sorted by name. */
 export function membersOf(run: RunRecord, group: GroupRecord): number[] {
   const found = new Set(group.roles.map(([, server]) => server))
   const order = new Intl.Collator('en', { numeric: true })
   return [...found].sort((one, other) => order.compare(run.servers[one]!, run.servers[other]!))
 }
 
-/** When each server was down, or stood still. */
+/** Returns the periods in which each server was in the given state (down or paused). */
 export function stretches(run: RunRecord, up: Up): Stretch[] {
   const end = endOf(run)
   const found: Stretch[] = []
@@ -49,7 +49,7 @@ export function stretches(run: RunRecord, up: Up): Stretch[] {
   return found
 }
 
-/** Each server's roles, one after the other; nothing while it is down. */
+/** Returns each server's successive roles, omitting the periods in which it was down. */
 export function bands(run: RunRecord, group: GroupRecord): Band[] {
   const end = endOf(run)
   const down = stretches(run, Up.Down)
@@ -63,7 +63,7 @@ export function bands(run: RunRecord, group: GroupRecord): Band[] {
         if (gap.to <= from || gap.from >= to) continue
         if (gap.from > from) found.push({ server, from, to: gap.from, role, term })
         from = gap.to
-        // Whoever comes back follows, until it says otherwise.
+        // A restarted server is a follower until its next recorded role change.
         role = Role.Follower
       }
       if (to > from) found.push({ server, from, to, role, term })
@@ -94,7 +94,7 @@ export const upAt = (run: RunRecord, at: number): Map<number, Up> => {
 
 const cutsAt = (run: RunRecord, at: number): number[] => run.cuts.findLast(([when]) => when <= at)?.[1] ?? []
 
-/** Whom each server cannot receive from at a moment: `cut(source, target)` is lost on its way. */
+/** Returns a predicate that tells whether messages from `source` to `target` are dropped at the given time. */
 export function cutAt(run: RunRecord, at: number): (source: number, target: number) => boolean {
   const lost = new Set<string>()
   const pairs = cutsAt(run, at)
@@ -102,7 +102,7 @@ export function cutAt(run: RunRecord, at: number): (source: number, target: numb
   return (source, target) => lost.has(`${source}>${target}`)
 }
 
-/** Sides that hear each other within, and nobody outside; null: it is not as simple as that. */
+/** Splits the servers into fully connected, mutually isolated partitions. Returns null if that is impossible. */
 export function sides(servers: readonly number[], cut: (source: number, target: number) => boolean): number[][] | null {
   const found: number[][] = []
   for (const server of servers) {
@@ -115,7 +115,7 @@ export function sides(servers: readonly number[], cut: (source: number, target: 
   return simple ? found : null
 }
 
-/** Who is cut off from whom, in words. */
+/** Describes the network partitions at the given time. */
 export function toldSides(run: RunRecord, servers: readonly number[], at: number): string {
   const cut = cutAt(run, at)
   const found = sides(servers, cut)
@@ -134,7 +134,7 @@ export function toldSides(run: RunRecord, servers: readonly number[], at: number
   return lost.slice(0, 3).join('; ') + (lost.length > 3 ? ' ...' : '')
 }
 
-/** Whom a server is cut off from, over time: [from, to, others]. */
+/** Returns the periods in which a server was partitioned, with the peers it could not reach. */
 export function cutOffs(run: RunRecord, server: number, members: readonly number[]): { from: number; to: number; others: number[] }[] {
   const end = endOf(run)
   const found: { from: number; to: number; others: number[] }[] = []
@@ -149,7 +149,7 @@ export function cutOffs(run: RunRecord, server: number, members: readonly number
   return found
 }
 
-/** A server's log as it was at a moment. */
+/** Reconstructs a server's log at the given time. */
 export function logAt(run: RunRecord, group: GroupRecord, server: number, at: number): Log {
   let base = 0
   let slots: Slot[] = []
@@ -170,7 +170,7 @@ export function logAt(run: RunRecord, group: GroupRecord, server: number, at: nu
   return { base, slots, applied }
 }
 
-/** Indexes at which two servers have applied different entries. */
+/** Returns the indexes at which two servers have applied different entries. */
 export function clashes(logs: readonly Log[]): Set<number> {
   const known = new Map<number, Slot>()
   const found = new Set<number>()
@@ -187,7 +187,7 @@ export function clashes(logs: readonly Log[]): Set<number> {
 
 const range = (first: number, last: number): string => (first === last ? `index ${first}` : `indexes ${first} to ${last}`)
 
-/** The run in sentences, in the order of time. */
+/** Returns the events of the run in chronological order. */
 export function moments(run: RunRecord, group: GroupRecord): Moment[] {
   const members = membersOf(run, group)
   const inGroup = new Set(members)
@@ -259,16 +259,16 @@ function commands(run: RunRecord, flat: readonly number[]): string {
   return texts.length > 3 ? `${texts.slice(0, 2).join(', ')} and ${texts.length - 2} more` : texts.join(', ')
 }
 
-/** Where a view begins that ends at a moment and shows so many great events before it. */
+/** Returns the start time of a view that ends at `until` and includes `great` major events. */
 export function opening(all: readonly Moment[], until: number, great: number): number {
   const before = all.filter((one) => one.great && one.at < until)
   return Math.max(0, Math.min(before.at(-great)?.at ?? 0, until - TICKS / 2))
 }
 
-/** The group that a page begins with: the one that a finding names, or one that has servers. */
+/** Returns the group to show first: the one named in a finding, or else any group that has servers. */
 export function firstGroup(run: RunRecord): GroupRecord | undefined {
   const by = run.findings.map((one) => one.group || /\bgroup \d+\b/.exec(one.text)?.[0])
   const alive = run.groups.filter((group) => group.roles.length > 0)
-  // Group 0 is the store's controller, which has less to tell.
+  // Group 0 is the controller, which usually has fewer events of interest.
   return alive.find((group) => by.includes(group.name)) ?? alive.find((group) => group.name !== 'group 0') ?? alive[0]
 }

@@ -1,6 +1,6 @@
-// The record of a run, as simulator/page/record.py writes it. Times are whole numbers of 0.1 ms.
+// The recording of a run, as written by simulator/page/record.py. Times are integers in units of 0.1 ms.
 
-export const TICKS = 10_000 // a second
+export const TICKS = 10_000 // per second
 
 export const enum Role { Follower, Candidate, Leader }
 export const enum Up { Down, Runs, Paused }
@@ -14,9 +14,9 @@ export type GroupRecord = {
   name: string
   /** [at, server, role, term] */
   roles: [number, number, Role, number][]
-  /** [at, server, base, first, [term, text, term, text...]]: from `first` on the log is this. */
+  /** [at, server, base, first, [term, text, term, text...]]: replaces the log from index `first` onward. */
   logs: [number, number, number, number, number[]][]
-  /** Before this moment the logs are not known. */
+  /** The time at which log recording starts. */
   logsFrom: number
   /** [at, server, index] */
   applied: [number, number, number][]
@@ -32,7 +32,7 @@ export type RunRecord = {
   servers: string[]
   /** [at, server, up] */
   ups: [number, number, Up][]
-  /** [at, [source, target, source, target...]]: who is not heard by whom from then on. */
+  /** [at, [source, target, source, target...]]: the directed links that are down from this time on. */
   cuts: [number, number[]][]
   notes: [number, string][]
   groups: GroupRecord[]

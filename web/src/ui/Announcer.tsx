@@ -2,7 +2,7 @@ import { useEffect, useRef, useState } from 'react'
 import { weightOf } from '../model/log'
 import { useKnown } from './store'
 
-/** Tells those who do not see the page what matters: troubles, their end, and moves that are done. */
+/** Announces failures, recoveries and completed migrations to screen readers. */
 export function Announcer() {
   const events = useKnown((state) => state.events)
   const past = useKnown((state) => state.moves.past)
@@ -12,7 +12,7 @@ export function Announcer() {
   useEffect(() => {
     const last = events[events.length - 1]
     if (told.current === null) {
-      if (last !== undefined) told.current = { at: last.at, moves: past.length } // what was before is no news
+      if (last !== undefined) told.current = { at: last.at, moves: past.length } // do not announce earlier events
       return
     }
     const { at } = told.current

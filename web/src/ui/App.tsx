@@ -51,7 +51,7 @@ export function App() {
   )
 }
 
-/** The fragment is the view's: so focus is moved without touching it. */
+/** Moves focus to the main content without changing the URL fragment, which selects the view. */
 function skip(event: { preventDefault(): void }) {
   event.preventDefault()
   document.getElementById('main')?.focus()

@@ -4,7 +4,7 @@ import { otherPages, standing } from '../model/view'
 import { Mark } from './parts'
 import { useKnown } from './store'
 
-/** What one must know: that the node is lost, or that the cluster is not well. */
+/** Shows the cluster's health, or an alert if the node is unreachable. */
 export function Banner() {
   const connection = useKnown((state) => state.connection)
   const cluster = useKnown((state) => state.cluster)

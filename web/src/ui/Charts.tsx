@@ -97,7 +97,7 @@ function Chart({ what, series, format, least }: ChartProps) {
   )
 }
 
-/** The colour that a variable stands for now, as a canvas takes it. */
+/** Resolves a CSS variable to a color value that a canvas accepts. */
 function colourOf(place: HTMLElement, variable: string): string {
   const probe = place.appendChild(document.createElement('span'))
   probe.style.color = `var(${variable})`
@@ -148,13 +148,13 @@ function options(
   }
 }
 
-/** At least a minute is drawn, at most the whole window. */
+/** Returns the time range to draw: at least 1 minute and at most the whole window. */
 function span(first: number | null, last: number | null): [number, number] {
   const end = last ?? Date.now() / 1000
   return [end - Math.min(WINDOW_SECONDS, Math.max(60, end - (first ?? end))), end]
 }
 
-/** With seconds where the marks are less than a minute apart. */
+/** Formats an axis label. Seconds are included if the ticks are less than a minute apart. */
 function clock(at: number, step: number): string {
   const seconds = step < 60 ? ({ second: '2-digit' } as const) : {}
   return new Date(at * 1000).toLocaleTimeString('en-GB', { hour: '2-digit', minute: '2-digit', ...seconds })

@@ -1,4 +1,4 @@
-// Values that one node kept while others wrote the key, too (docs/kept-writes.md).
+// Siblings: conflicting values that result from hinted handoff (see docs/kept-writes.md).
 
 import { useCallback, useEffect, useState } from 'react'
 import { Button } from 'react-aria-components'
@@ -15,7 +15,7 @@ import { ValueField } from './ValueField'
 import { open } from './views'
 import { OutcomeView, useWrite } from './writing'
 
-/** Where writes are kept: finds the keys that have copies. It looks at all keys, so only when asked. */
+/** Finds keys with siblings if hinted handoff is enabled. The search scans all keys, so it runs only on request. */
 export function KeysWithCopies({ prefix, merged }: { prefix: Uint8Array; merged: readonly string[] }) {
   const keeps = useKnown((state) => keptPrefixes(state.cluster).length > 0)
   const [found, setFound] = useState<{ keys: Uint8Array[]; known: number } | null>(null)
@@ -43,7 +43,7 @@ export function KeysWithCopies({ prefix, merged }: { prefix: Uint8Array; merged:
   )
 }
 
-/** The copies of a key, if it has any, and a way to make one value of all. */
+/** Shows a key's siblings, if any, and a form to merge them into one value. */
 export function Copies({ name, merged }: { name: Uint8Array; merged: () => void }) {
   const text = new TextDecoder().decode(name)
   const isKept = useKnown((state) => keptPrefixes(state.cluster).some((prefix) => text.startsWith(prefix)))
@@ -54,7 +54,7 @@ export function Copies({ name, merged }: { name: Uint8Array; merged: () => void 
   useEffect(() => {
     if (!isKept) return
     load().catch((error: unknown) => {
-      if (!(error instanceof Refused)) throw error // the key's own panel says that nobody answers
+      if (!(error instanceof Refused)) throw error // the key editor already reports the error
     })
   }, [isKept, load])
   if (found === null || found.copies.length === 0) return null

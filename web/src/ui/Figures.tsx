@@ -1,7 +1,7 @@
 import { count, milliseconds, rate } from '../model/format'
 import { useKnown } from './store'
 
-/** The cluster in a row of figures. */
+/** Shows the cluster's headline metrics. */
 export function Figures() {
   const now = useKnown((state) => state.cluster)!
   const moving = useKnown((state) => state.moves.active.length)

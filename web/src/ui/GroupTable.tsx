@@ -7,9 +7,9 @@ import { useActing } from './acting'
 import { BadgeView, GroupName, Scroller } from './parts'
 import { useKnown } from './store'
 
-const LAG_MANY = 100 // fewer are on their way at any moment
+const LAG_MANY = 100 // a smaller lag is normal for entries in flight
 
-/** Groups by nodes: who leads, who follows, how far each has applied. */
+/** A table of groups by node, with each replica's role and applied index. */
 export function GroupTable() {
   const now = useKnown((state) => state.cluster)!
   const shards = shardsByGroup(now)
@@ -57,7 +57,7 @@ export function GroupTable() {
   )
 }
 
-/** Only what is not as it should be is said. */
+/** Shows a badge only if the group is not healthy. */
 function State({ group, nodes }: { group: GroupDocument; nodes: readonly NodeDocument[] }) {
   const badge = groupBadge(group, nodes)
   return badge.tone === 'good' ? null : <BadgeView badge={badge} />

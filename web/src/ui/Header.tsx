@@ -36,7 +36,7 @@ export function Header() {
   )
 }
 
-/** Whether the page is live, and by whom it sees the cluster. */
+/** Shows the connection state and the node that the page is connected to. */
 function Link() {
   const connection = useKnown((state) => state.connection)
   const by = useKnown((state) => state.cluster?.by ?? null)

@@ -27,8 +27,8 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
   const [read, setRead] = useState<keys.Value | typeof keys.FILE | null | 'reading'>('reading')
   const [draft, setDraft] = useState<Draft>({ form: 'text', content: '' })
   const [only, setOnly] = useState(true)
-  const [theirs, setTheirs] = useState<keys.Value | null>(null) // after a conflict: what stands there now
-  const [newer, setNewer] = useState(false) // somebody else has written it since it was read
+  const [theirs, setTheirs] = useState<keys.Value | null>(null) // the stored value after a conflict
+  const [newer, setNewer] = useState(false) // another client has written the key since it was read
   const [ttl, setTtl, refreshTtl] = useTtl(name)
   const [newTtl, setNewTtl] = useState('') // for recreating a key that disappeared during the edit
   const { busy, outcome, write, say } = useWrite()
@@ -51,7 +51,7 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
   const isChanged = typeof read === 'object' && read !== null && changed(draft, read.value)
   useUnsaved(isChanged)
 
-  // A change of this key: what is merely read is read again; what is being edited stays, and the reader is told.
+  // When the key changes, reload it. If there are unsaved edits, keep them and show a warning instead.
   const version = read === 'reading' ? null : versionOf(read)
   const now = useRef({ version, isChanged, busy })
   now.current = { version, isChanged, busy }
@@ -65,7 +65,7 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
         else void load()
       },
       (error: unknown) => {
-        if (!(error instanceof Refused)) throw error // it is compared when it is saved, anyhow
+        if (!(error instanceof Refused)) throw error // the version is checked on save anyway
       },
     )
     return () => {

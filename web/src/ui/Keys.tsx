@@ -18,7 +18,7 @@ import { GroupName, Mark, Panel } from './parts'
 import { useKnown } from './store'
 import { open, openInstead, useOpen } from './views'
 
-const GATHERED_MS = 300 // many keys may change at once: the list is read again for all of them
+const GATHERED_MS = 300 // changes within this interval are batched into one reload of the list
 
 /** The key browser. It starts at the first prefix that the user may read. */
 export function Keys() {
@@ -89,7 +89,7 @@ function Browser({ readable }: { readable: readonly string[] }) {
         if (current) setPage(found)
       },
       (error: unknown) => {
-        if (!(error instanceof Refused)) throw error // the next change brings it up to date
+        if (!(error instanceof Refused)) throw error // the next change refreshes the list
       },
     )
     return () => {
@@ -183,7 +183,7 @@ function Browser({ readable }: { readable: readonly string[] }) {
   )
 }
 
-/** The keys that changed last. */
+/** The most recent batch of changed keys. */
 export type Heard = { keys: ReadonlySet<string>; number: number }
 
 function KeyList({ page, shown, heard }: { page: keys.Page; shown: Open; heard: ReadonlySet<string> }) {
@@ -229,7 +229,7 @@ const narrow = window.matchMedia('(max-width: 820px)')
 
 type SideProps = { shown: Open; again: () => void; heard: Heard; merges: number; merged: (key: string) => void }
 
-/** What is beside the list, or below it where there is no room: then it is brought to where one looks. */
+/** The panel next to the key list. On narrow screens it is below the list and is scrolled into view. */
 function Side({ shown, again, heard, merges, merged }: SideProps) {
   const place = useRef<HTMLDivElement>(null)
   useEffect(() => {

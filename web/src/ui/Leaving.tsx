@@ -1,7 +1,7 @@
 import { Button, Dialog, Heading, Modal, ModalOverlay } from 'react-aria-components'
 import { useQuestion } from './views'
 
-/** Asks before edits are dropped that are not saved. */
+/** Asks for confirmation before unsaved edits are discarded. */
 export function Leaving() {
   const question = useQuestion()
   return (

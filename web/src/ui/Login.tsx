@@ -5,7 +5,7 @@ import { Refused } from '../api/http'
 import { Field } from './fields'
 import { Mark, Panel } from './parts'
 
-/** What stands in the place of a view until one has logged in. */
+/** The login form, which replaces the current view until the user logs in. */
 export function Login() {
   const [name, setName] = useState('')
   const [secret, setSecret] = useState('')

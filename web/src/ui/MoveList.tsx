@@ -3,7 +3,7 @@ import { bytes, duration, timeOfDay } from '../model/format'
 import { DONE, type Move, sentence, STEPS } from '../model/moves'
 import { GroupName } from './parts'
 
-/** Migrations in progress, phase by phase. */
+/** Lists the migrations in progress and their current steps. */
 export function MoveList({ moves, brief = false }: { moves: readonly Move[]; brief?: boolean }) {
   return (
     <ul className="moves" aria-label="Migrations in progress">
@@ -65,7 +65,7 @@ function remaining(move: Move): string {
   return `${what}; ${done}, ${bytes(move.bytesLeft)} remaining (about ${duration(Math.ceil(move.bytesLeft / move.bytesPerSecond))}).`
 }
 
-/** Moves that ended while this page watched, the newest first. */
+/** Lists the migrations that finished while the page was open, newest first. */
 export function PastMoves({ moves }: { moves: readonly Move[] }) {
   return (
     <ul className="past">

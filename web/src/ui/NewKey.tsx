@@ -12,7 +12,7 @@ import { ValueField } from './ValueField'
 import { useUnsaved } from './views'
 import { OutcomeView, useWrite } from './writing'
 
-/** A key that is not there yet: written only if it is absent, unless one says otherwise. */
+/** The form for creating a key. By default, the write fails if the key already exists. */
 export function NewKey({ made, cancel }: { made: (key: Uint8Array) => void; cancel: () => void }) {
   const [name, setName] = useState('')
   const [draft, setDraft] = useState<Draft>({ form: 'text', content: '' })

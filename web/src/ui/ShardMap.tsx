@@ -9,10 +9,10 @@ import { useKnown } from './store'
 type Props = { label: string; selected?: number | null; onSelect?: (shard: number | null) => void }
 
 /**
- * All shards as tiles, coloured by group; one that moves fills with the colour of its next group.
+ * Shows all shards as tiles colored by group. A migrating shard gradually fills with its destination's color.
  *
- * There may be a thousand, and each second brings news: so a tile is drawn again only if it is
- * another, and the keyboard's place is one attribute of the whole.
+ * There can be about 1,000 tiles and an update every second. Tiles are therefore memoized, and keyboard focus is
+ * tracked by a single `aria-activedescendant` attribute on the list.
  */
 export function ShardMap({ label, selected = null, onSelect }: Props) {
   const shards = useKnown((state) => state.cluster!.shards)
@@ -78,7 +78,7 @@ type TileProps = {
   from: number | null
   share: number | null
   here: boolean
-  selected: boolean | null // null: there is nothing to choose
+  selected: boolean | null // null if tiles are not selectable
   choose: ((shard: number) => void) | null
 }
 
@@ -107,7 +107,7 @@ const Tile = memo(
       </li>
     )
   },
-  // `choose` is another function each time, and does the same.
+  // Ignore `choose`: it is a new but equivalent function on every render.
   (before, after) => KEYS.every((key) => before[key] === after[key]),
 )
 const KEYS = ['id', 'shard', 'owner', 'phase', 'from', 'share', 'here', 'selected'] as const

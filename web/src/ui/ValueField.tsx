@@ -5,7 +5,7 @@ import { Area } from './fields'
 
 type ValueProps = { draft: Draft; change: (draft: Draft) => void; wrong: string | null; whose?: string }
 
-/** A value that is edited, as text or as base64. */
+/** An editor for a value, as text or base64. */
 export function ValueField({ draft, change, wrong, whose }: ValueProps) {
   const hint = draft.form === 'text' && draft.before !== undefined ? ofEnds(draft.before) : null
   const asText = inForm(draft, 'text').form === 'text'

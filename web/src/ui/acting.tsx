@@ -1,4 +1,4 @@
-// Operators' actions: chosen in a dialog that says what will happen, and done only from there.
+// Dialogs for operator actions. Every action is previewed and confirmed in a dialog before it is sent.
 
 import { createContext, type FormEvent, type ReactNode, useCallback, useContext, useEffect, useRef, useState } from 'react'
 import { Button, Checkbox, CheckboxGroup, Dialog, Heading, Label, Modal, ModalOverlay } from 'react-aria-components'
@@ -19,7 +19,7 @@ const DONE_MS = 8000
 
 const Context = createContext<Ask>(() => undefined)
 
-/** Opens the dialog of an action. */
+/** Returns a function that opens the dialog for an action. */
 export function useActing(): Ask {
   return useContext(Context)
 }
@@ -59,8 +59,8 @@ export function Acting({ children }: { children: ReactNode }) {
 }
 
 /**
- * Where the keyboard was before the dialog, it is after it. The dialog itself would go back to the
- * item of the menu that opened it, which is gone by then.
+ * Restores keyboard focus after the dialog closes. By default the dialog would focus the menu item that opened it,
+ * which no longer exists.
  */
 function useFocusBack(open: boolean): void {
   const last = useRef<HTMLElement | null>(null)
@@ -81,7 +81,7 @@ function useFocusBack(open: boolean): void {
   }, [open])
 }
 
-/** What stands in the form when it is opened. */
+/** Returns the initial values of the form. */
 function begun(kind: Kind, given: Given, now: ClusterDocument): Action {
   const expect = now.config.number
   const gid = given.gid ?? now.config.groups[0] ?? 0
@@ -124,7 +124,7 @@ function Form({ kind, given, close, say }: FormProps) {
     setBusy(true)
     setRefused(null)
     try {
-      // What is confirmed is what is shown: the configuration that the sentences speak of.
+      // Send the configuration number that the preview currently shows, because the operator confirmed that one.
       await act('expect' in action ? { ...action, expect: now.config.number } : action)
       say(`${told.title}: accepted.`)
       close()

@@ -7,7 +7,7 @@ type SelectProps = {
   onChange: (value: string) => void
 }
 
-/** The browser's own list: it works best under a thumb, a keyboard and a screen reader. */
+/** A native select element, which works best with touch, keyboards and screen readers. */
 export function Select({ label, value, options, onChange }: SelectProps) {
   const id = useId()
   return (
@@ -27,7 +27,7 @@ export function Select({ label, value, options, onChange }: SelectProps) {
 type Noted = { label: string; hint?: string | undefined; wrong?: string | null | undefined }
 type Named = { id: string; 'aria-invalid': true | undefined; 'aria-describedby': string | undefined }
 
-/** A field with its label, and below it what is wrong, or else the hint. */
+/** A labeled field, followed by its validation error or its hint. */
 function Labelled({ label, hint, wrong, children }: Noted & { children: (named: Named) => ReactNode }) {
   const id = useId()
   const note = wrong ?? hint
@@ -80,7 +80,7 @@ export function Field({ value, onChange, type = 'text', min, placeholder, mono, 
 
 type AreaProps = Noted & { value: string; onChange?: (value: string) => void; rows?: number }
 
-/** Without `onChange` it can only be read. */
+/** A textarea, which is read-only unless `onChange` is given. */
 export function Area({ value, onChange, rows = 8, ...noted }: AreaProps) {
   return (
     <Labelled {...noted}>

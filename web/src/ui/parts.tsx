@@ -8,7 +8,7 @@ const SHAPES: Record<Tone, ReactNode> = {
   bad: <path d="M3.5 1h5L11 3.5v5L8.5 11h-5L1 8.5v-5z" />,
 }
 
-/** A tone as a shape, not a colour alone. */
+/** A status icon. Each tone has its own shape, so the meaning does not depend on color alone. */
 export function Mark({ tone }: { tone: Tone }) {
   return (
     <svg className={`mark tone-${tone}`} viewBox="0 0 12 12" width="12" height="12" fill="currentColor" aria-hidden="true">
@@ -54,7 +54,7 @@ export function GroupName({ gid }: { gid: number | null }) {
   )
 }
 
-/** A table that scrolls by itself where there is no room, with the keyboard too. */
+/** A keyboard-accessible scroll container for content that does not fit. */
 export function Scroller({ label, tall = false, children }: { label: string; tall?: boolean; children: ReactNode }) {
   return (
     <div className={tall ? 'scroller scroller-tall' : 'scroller'} role="region" aria-label={label} tabIndex={0}>

@@ -1,4 +1,4 @@
-// Dark or light: as the system has it, or as was chosen here.
+// The color scheme, which follows the system unless the user overrides it.
 
 import { useSyncExternalStore } from 'react'
 
@@ -35,7 +35,7 @@ export function useScheme(): Scheme {
   return useSyncExternalStore(subscribe, chosen)
 }
 
-/** Whether it is dark now. */
+/** Returns whether the dark scheme is active. */
 export function useDark(): boolean {
   return useSyncExternalStore(subscribe, () => {
     const scheme = chosen()

@@ -1,4 +1,4 @@
-// The one store of the page, and how components look at it.
+// The global state store and its React hook.
 
 import { useSyncExternalStore } from 'react'
 import { LOGIN_REQUIRED } from '../api/http'
@@ -22,7 +22,7 @@ function subscribe(read: () => void): () => void {
   return () => readers.delete(read)
 }
 
-/** A part of the state; the component is drawn again when that part is another. */
+/** Selects part of the state. The component re-renders when the identity of that part changes. */
 export function useKnown<T>(part: (state: State) => T): T {
   return useSyncExternalStore(subscribe, () => part(state))
 }
@@ -33,13 +33,13 @@ export function known(): State {
 
 const KEPT = 'shardkv.history'
 
-/** Begin to watch the cluster. The charts begin with what the browser kept over a reload, and what the nodes remember. */
+/** Starts watching the cluster, and seeds the charts from session storage and from the nodes' history. */
 export function start(): void {
   try {
     const kept = sessionStorage.getItem(KEPT)
     if (kept !== null) tell({ kind: 'history', history: JSON.parse(kept) as Sample[] })
   } catch {
-    sessionStorage.removeItem(KEPT) // not ours, or cut off: the charts begin anew
+    sessionStorage.removeItem(KEPT) // the data is invalid or truncated, so discard it
   }
   window.addEventListener('pagehide', () => sessionStorage.setItem(KEPT, JSON.stringify(state.history)))
   window.addEventListener(LOGIN_REQUIRED, () => tell({ kind: 'stranger' }))

@@ -1,7 +1,7 @@
-// Where one is, as the address says; and the question that comes before unsaved edits are dropped.
+// Navigation, with a guard against losing unsaved edits.
 //
-// What is drawn follows the address, unless something on the page is not saved yet. Then it stays until the question
-// is answered: to keep it puts the address back, to drop it lets the page go on.
+// The view follows the URL fragment. If there are unsaved edits, the view does not change until the user responds to a
+// confirmation dialog. Keeping the edits restores the previous URL; discarding them completes the navigation.
 
 import { useEffect, useMemo, useSyncExternalStore } from 'react'
 import { fragmentOf, type Open, openOf, type ViewName, viewOf } from '../model/places'
@@ -36,7 +36,7 @@ window.addEventListener('beforeunload', (event) => {
   if (unsaved) event.preventDefault()
 })
 
-/** Do what drops unsaved edits; if there are some, only once the reader has said so. */
+/** Runs `drop`, an action that discards unsaved edits. If there are any, asks for confirmation first. */
 export function ifDropped(drop: () => void, keep: () => void = () => undefined): void {
   const answered = (next: () => void) => () => {
     question = null
@@ -58,7 +58,7 @@ export function useQuestion(): Question | null {
   return useSyncExternalStore(subscribe, () => question)
 }
 
-/** Tell that there is something on the page that is not saved. */
+/** Registers whether the component has unsaved edits. */
 export function useUnsaved(there: boolean): void {
   useEffect(() => {
     unsaved = there
@@ -81,14 +81,14 @@ export function useOpen(): Open {
   return useMemo(() => openOf(fragment), [fragment])
 }
 
-/** Open a key: it has an address of its own, so the browser goes back from it. */
+/** Opens a key. Each key has its own URL, so the browser's Back button works. */
 export function open(what: Open): void {
   window.location.hash = fragmentOf(what)
 }
 
 /**
- * Go on from what is done with, saved or deleted: the browser does not go back to it. If the reader has gone on
- * meanwhile, nothing happens.
+ * Navigates away from a saved or deleted item and replaces its history entry. Does nothing if the user has already
+ * navigated elsewhere.
  */
 export function openInstead(what: Open, from: Open): void {
   if (place !== fragmentOf(from)) return

@@ -1,4 +1,4 @@
-// Writes of keys: what is under way, and what became of it.
+// Tracks the progress and outcome of key writes.
 
 import { useCallback, useEffect, useState } from 'react'
 import { Button } from 'react-aria-components'
@@ -8,8 +8,8 @@ import { Mark } from './parts'
 export type Outcome = { tone: 'good' | 'bad' | 'warn'; words: string; again?: () => void } | null
 
 /**
- * Runs a write and says what became of it. Each has a name of its own, so that one whose outcome is
- * unknown can be sent again without being done twice.
+ * Runs a write and reports its outcome. Each write has its own idempotency key, so a write with an unknown outcome can
+ * be retried without being applied twice.
  */
 export function useWrite() {
   const [busy, setBusy] = useState(false)
@@ -60,7 +60,7 @@ export function OutcomeView({ outcome, busy }: { outcome: Outcome; busy: boolean
 
 const LATE_SECONDS = 2
 
-/** That something is under way; and after a while, that it takes longer than it should. */
+/** Shows a spinner, and an explanation once the request has taken `LATE_SECONDS`. */
 export function UnderWay() {
   const [seconds, setSeconds] = useState(0)
   useEffect(() => {
