@@ -278,7 +278,7 @@ proto: $(STAMP)  ## regenerate the Python code for labrpc/grpc/*.proto
 	PIP_CONSTRAINT=$(VENV)/proto/constraints.txt $(VENV)/proto/bin/python -m pip install --quiet --disable-pip-version-check grpcio-tools==1.75.0 setuptools
 	$(VENV)/proto/bin/python -m labrpc.grpc.generate
 
-# The same sources with the hot path compiled (`hatch_build.py`, `docs/speed.md`). The Python is chosen
+# The same sources with the hot path compiled (`hatch_build.py`, `docs/optimizations.md`). The Python is chosen
 # as for `make`, but it must have its C headers.
 FAST := $(VENV)/fast
 FAST_STAMP := $(FAST)/.installed

@@ -47,7 +47,7 @@ nav:
       - watches.md
       - locks.md
       - files.md
-      - kept-writes.md
+      - hinted-handoff.md
       - http.md
       - redis.md
   - Operations:
@@ -56,7 +56,7 @@ nav:
       - operations.md
       - monitoring.md
       - security.md
-      - disaster.md
+      - disaster-recovery.md
       - performance.md
   - Python API reference:
       - api/blocking.md
@@ -71,8 +71,8 @@ nav:
       - design/migration.md
       - design/membership.md
       - design/recovery.md
-      - design/edges.md
-      - speed.md
+      - design/interfaces.md
+      - optimizations.md
       - testing.md
   - MIT 6.5840 labs:
       - labs.md

@@ -24,8 +24,8 @@ INTRODUCTION: Final = """\
 The first two sections compare shardkv with etcd under the loads that services generate. The rest
 cover sizing and individual features. Each section ends with the version, build, machine and command
 that produced it; rates from different sections are not comparable. The *default* build is what
-`make` installs, and the *compiled* build is what `make fast` installs. [speed.md](speed.md)
-explains the results.
+`make` installs, and the *compiled* build is what `make fast` installs.
+[Optimizations](optimizations.md) explains the results.
 """
 
 RUNNING: Final = """\

@@ -40,7 +40,7 @@ PAGES = (
     "first-steps.md",
     "cli.md",
     "operations.md",
-    "disaster.md",
+    "disaster-recovery.md",
     "monitoring.md",
     "security.md",
     "python.md",
@@ -50,7 +50,7 @@ PAGES = (
     "watches.md",
     "locks.md",
     "files.md",
-    "kept-writes.md",
+    "hinted-handoff.md",
     "redis.md",
 )
 PORT = re.compile(r"(127\.0\.0\.1:|localhost:|--base-port )74(\d\d)")

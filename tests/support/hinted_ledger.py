@@ -1,4 +1,4 @@
-"""Checks a history of writes with `consistency="one"` against `docs/kept-writes.md`.
+"""Checks a history of writes with `consistency="one"` against `docs/hinted-handoff.md`.
 
 The checker knows only what clients and the fault injector can observe. Every put has a unique
 value. An acknowledged write is accounted for if it is the key's final state, if it is a sibling, or

@@ -13,7 +13,8 @@ def packed(restored: Path, node: str) -> bytes:
 
 
 def unpacking(node: str) -> list[str]:
-    """Return the command that docs/disaster.md runs in a container to install that archive."""
-    page = (ROOT / "docs" / "disaster.md").read_text()
+    """Return the command that docs/disaster-recovery.md runs in a container to install that
+    archive."""
+    page = (ROOT / "docs" / "disaster-recovery.md").read_text()
     (script,) = set(re.findall(r'-c "(tar -x .*)"', page))
     return ["sh", "-c", script.replace("$node", node)]

@@ -104,7 +104,7 @@ waitBeforeUpgrade: true
 hookTimeoutSeconds: 240
 
 # Keep each pod from starting its node until a restored directory has been copied to its volume.
-# See "Restore into Kubernetes" in docs/disaster.md.
+# See "Restore into Kubernetes" in docs/disaster-recovery.md.
 awaitRestore: false
 
 # Restrict the client and HTTP ports to the nodes and to pods that match `clientLabels`. Use `from`

@@ -1,4 +1,4 @@
-// Siblings: conflicting values that result from hinted handoff (see docs/kept-writes.md).
+// Siblings: conflicting values that result from hinted handoff (see docs/hinted-handoff.md).
 
 import { useCallback, useEffect, useState } from 'react'
 import { Button } from 'react-aria-components'

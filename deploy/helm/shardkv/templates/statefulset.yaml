@@ -81,7 +81,7 @@ spec:
       {{- end }}
       {{- if .Values.awaitRestore }}
       initContainers:
-        # Delays the node until its restored directory is on the volume; see docs/disaster.md. The
+        # Delays the node until its restored directory is on the volume; see docs/disaster-recovery.md. The
         # final sleep lets the `kubectl exec` that copied the directory finish.
         - name: restore
           image: "{{ .Values.image.repository }}:{{ default .Chart.AppVersion .Values.image.tag }}"
