@@ -185,7 +185,7 @@ def test_copies_come_with_the_nodes(pods: Pods) -> None:
     default, and says until then that it has not. Any node may be lost after that."""
     seeds = {"SHARDKV_SEEDS": pods.client_of("kv-0")}
     pods.start("kv-0", **seeds)
-    lacking = "group 1 has 1 of 3 copies: add 2 nodes"
+    lacking = "group 1 has 1 of 3 replicas: add 2 nodes"
     wait_for(
         lambda: pods.probe("kv-0", "ready") == 0 and lacking in pods.command("status"),
         "a warning",

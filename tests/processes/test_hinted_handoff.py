@@ -124,7 +124,7 @@ async def is_waited_for(cluster: Cluster, keeper: str) -> None:
             await wait_for_handoff(
                 reached, keeper, asyncio.get_running_loop().time() + 1, said.append
             )
-        assert f"not in this backup: {keeper} keeps" in (await not_backed_up(reached))[0]
+        assert f"not in this backup: {keeper} holds" in (await not_backed_up(reached))[0]
     finally:
         await transport.close()
 

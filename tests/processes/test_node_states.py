@@ -52,7 +52,7 @@ def test_states_are_set_shown_authorized_and_audited(tmp_path: Path) -> None:
         assert ctl(cluster, "cordon", "n5", "--dry-run") == "mark n5 as cordoned\n"
         assert ctl(cluster, "drain", "n2", "--dry-run").startswith("mark n2 as draining\n")
         unknown = cluster.cli("ctl", "cordon", "n5", "n9")
-        assert unknown.status == 1 and "no node 'n9'" in unknown.err
+        assert unknown.status == 1 and "unknown node 'n9'" in unknown.err
         assert set(status(cluster)["placement"].values()) == {"active"}
 
         assert ctl(cluster, "cordon", "n5") == "n5 is cordoned\n"

@@ -34,7 +34,7 @@ SOON = 20.0
 """Seconds for what takes two on an idle machine: only a failure waits so long."""
 PROGRAM = (sys.executable, "-m", "shardkv")
 NODE_LINE = re.compile(r"(n\d+) client (\S+) pid (\d+)")
-OBITUARY = re.compile(r"(n\d+) (.+); restart it with: (.+)")
+OBITUARY = re.compile(r"(n\d+) (.+); (?:restart it|start it again) with: (.+)")  # also in 0.3.0
 
 LISTENING = "0A"
 
