@@ -222,7 +222,7 @@ class CertificateReloader:
         except ConfigError as error:
             found, reason = self._material, str(error)
         if reason and reason != self.not_used:
-            log.error("failed to reload certificates: %s", reason)
+            log.error("the new certificates were not loaded: %s", reason)
         self.not_used = reason
         if found != self._material:
             self._material = found

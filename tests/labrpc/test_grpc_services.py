@@ -162,7 +162,9 @@ def test_a_stream_without_progress_ends(way: str, monkeypatch: pytest.MonkeyPatc
             if way == "PutFile":
                 await call.write(b"")
             await until(lambda: ended == [way])
-            with pytest.raises(grpc.aio.AioRpcError, match=r"the client (sent|took) nothing"):
+            with pytest.raises(
+                grpc.aio.AioRpcError, match=r"the client (sent no data|read nothing)"
+            ):
                 if way == "PutFile":
                     await call
                 while True:

@@ -284,8 +284,8 @@ def test_what_would_cost_a_quorum_is_refused_without_any_effect() -> None:
         await asyncio.sleep(2.0)
         before = [membership_index(cluster, gid) for gid in (0, 1, 2)]
         for change, reason in (
-            (MemberChange(2, (), ("n2",)), "would leave 1 of 2 alive"),
-            (MemberChange(0, (), ("n1",)), "would leave 1 of 2 alive"),
+            (MemberChange(2, (), ("n2",)), "would leave 1 of 2 voters alive"),
+            (MemberChange(0, (), ("n1",)), "would leave 1 of 2 voters alive"),
             (MemberChange(1, (), ("n4", "n5", "n6")), "the last replica of group 1"),
             (MemberChange(9, ("n4",)), "group 9 does not exist"),
         ):
@@ -300,7 +300,7 @@ def test_what_would_cost_a_quorum_is_refused_without_any_effect() -> None:
         other = next(m.id for m in at.voters if m.node not in (leader.name, "n3"))
         remove = ChangeMembers(2, cluster.uuids[GroupId(2)], (), (other,))
         stale = cluster.network.transport(Address("stale"))
-        with pytest.raises(Refused, match="would leave 1 of 2 alive") as refused:
+        with pytest.raises(Refused, match="would leave 1 of 2 voters alive") as refused:
             await stale.call(leader.address, CHANGE_MEMBERS, encode(remove), timeout=5.0)
         assert refused.value.code == "FAILED_PRECONDITION"
         await stale.close()

@@ -229,7 +229,10 @@ def test_a_named_write_that_comes_again_is_done_once(tmp_path: Path) -> None:
         (kv.BatchRequest(), "1 to 128 operations, not 0"),
         (kv.BatchRequest(operations=[operation(b"k", put=b"")] * 129), "not 129"),
         (kv.BatchRequest(operations=[operation(b"k", put=b"v" * 2**19)] * 2), "1048576 bytes"),
-        (kv.BatchRequest(operations=[operation(b"k")]), "operation 0 of the batch: it must be"),
+        (
+            kv.BatchRequest(operations=[operation(b"k")]),
+            "operation 0 of the batch: the operation must set",
+        ),
         (kv.BatchRequest(operations=[operation(b"k", delete=False)]), "or delete=true"),
         (kv.BatchRequest(operations=[operation(b"", put=b"")]), "operation 0 .* 1 to 4096"),
         (kv.BatchRequest(operations=[operation(b"k", put=b"", if_version=2**63)]), "if_version"),

@@ -32,7 +32,7 @@ def test_a_node_looks_again_at_its_files_and_keeps_what_fits(
     copy(TlsFiles(first.ca, second.certificate), used)
     now += LOOK_SECONDS
     assert watched.current() is was
-    assert "failed to reload certificates: tls_key" in caplog.text
+    assert "the new certificates were not loaded: tls_key" in caplog.text
 
     copy(TlsFiles(first.ca, None, second.key), used)
     now += LOOK_SECONDS
