@@ -291,7 +291,7 @@ def test_what_would_cost_a_quorum_is_refused_without_any_effect() -> None:
         ):
             with pytest.raises(MembersRefused, match=reason):
                 await operators.change(change)
-        with pytest.raises(ShardKVError, match="no node 'n9'"):
+        with pytest.raises(ShardKVError, match="unknown node 'n9'"):
             await operators.change(MemberChange(1, ("n9",)))
         # An operator who looked before n3 died: the leader itself knows better.
         leader = cluster.leader(GroupId(2))
