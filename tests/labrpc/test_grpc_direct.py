@@ -92,6 +92,21 @@ def test_calls_and_frames_take_a_connection_each(go: Run, taken: list[int]) -> N
     go(scenario())
 
 
+def test_abort_is_harmless_after_a_close_that_had_to_flush(go: Run) -> None:
+    async def scenario() -> None:
+        async with pair() as (here, there):
+            message = bytes(1 << 20)
+            for _ in range(24):  # more than the kernel buffers
+                here.send(message)
+            here.close()
+            while await there.read() is not None:
+                pass
+            assert here.lost
+            here.abort()
+
+    go(scenario())
+
+
 def test_messages_of_all_sizes_arrive_whole_and_in_order(go: Run) -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()

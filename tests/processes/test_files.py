@@ -119,6 +119,7 @@ def test_a_file_is_whole_although_each_node_is_killed(cluster: Cluster) -> None:
             ended.set()
             killing.join()
         assert written.digest() == read.digest()
+    cluster.wait_until_healthy()  # The next test calls a node without retrying.
 
 
 def test_any_language_has_files_by_grpc(cluster: Cluster) -> None:

@@ -504,6 +504,15 @@ class Cluster:
 
     # Looking
 
+    def wait_until_healthy(self) -> None:
+        """Wait until every node is running and every replica has caught up."""
+
+        async def wait() -> None:
+            async with self.eyes() as eyes:
+                await eyes.whole()
+
+        run(wait())
+
     @asynccontextmanager
     async def eyes(self) -> AsyncIterator["Eyes"]:
         """To look at the cluster through the status of its nodes."""
