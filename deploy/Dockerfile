@@ -17,6 +17,7 @@ COPY labrpc labrpc
 COPY shardctrler shardctrler
 COPY shardkv shardkv
 COPY labs labs
+COPY pytest_shardkv pytest_shardkv
 # HATCH_BUILD_HOOK_ENABLE_CUSTOM enables the compiled build (see `hatch_build.py`). The last command
 # verifies that the compiled modules load.
 RUN python -m venv /opt/shardkv \

@@ -53,6 +53,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     "threading": ("raft/disk/*", "labrpc/grpc/*", "shardkv/*", "labs/*"),
     "subprocess": (
         "shardkv/process/up.py",
+        "shardkv/testing.py",
         "shardkv/process/machine.py",
         "shardkv/cli/demo.py",
         "shardkv/cli/supervisor.py",
@@ -71,6 +72,7 @@ EDGE: Final = (
     "labrpc/grpc/*",
     "shardkv/aio.py",
     "shardkv/sync.py",
+    "shardkv/testing.py",
     "shardkv/settings/*",
     "shardkv/datadir/*",
     "shardkv/filesystem.py",
@@ -135,7 +137,7 @@ FUNCTION_LINES_MAX: Final = 70
 one that is cut into storeys to keep it has to be put together again by each reader."""
 LONG: Final = frozenset({"kv_service"})
 """Functions from before the limit. The list only gets shorter."""
-FACES: Final = {"__main__": "cli"} | dict.fromkeys(
+FACES: Final = {"__main__": "cli", "testing": "process"} | dict.fromkeys(
     ("__init__", "aio", "filesystem", "public_api", "sync", "tls"), "face"
 )
 

@@ -286,6 +286,7 @@ def test_the_log_is_json_and_keeps_nothing_that_users_sent(cluster: Cluster) -> 
             lines += 1
     assert lines > 50
     cluster.restart("n3")
+    cluster.wait_until_healthy()
 
 
 def _raw(port: int, data: bytes) -> None:

@@ -1,0 +1,140 @@
+"""Tests for the pytest plugin and `LocalCluster`, used as an application's tests would use them."""
+
+import asyncio
+import re
+import subprocess
+import sys
+import tomllib
+
+import pytest
+
+import shardkv
+from shardkv.testing import LocalCluster
+from tests.support.processes import ROOT, environment, listens, wait_for
+
+
+def run_pytest(directory, source, *arguments, **env):
+    (directory / "test_app.py").write_text(source)
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:schemathesis", *arguments],
+        cwd=directory,
+        env=environment(**env),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_the_wheel_includes_the_plugin():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    (module,) = project["project"]["entry-points"]["pytest11"].values()
+    assert module in project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
+
+
+def test_a_run_that_uses_no_fixture_does_not_import_shardkv(tmp_path):
+    source = """
+import sys
+
+def test_modules():
+    assert "pytest_shardkv" in sys.modules
+    assert not {"shardkv", "raft", "labrpc", "grpc"} & sys.modules.keys()
+"""
+    assert "1 passed" in run_pytest(tmp_path, source)
+
+
+def test_each_test_gets_an_empty_store(tmp_path):
+    source = """
+import pytest
+
+@pytest.mark.parametrize("run", range(2))
+def test_store(shardkv_store, run):
+    assert shardkv_store.get("key") is None
+    shardkv_store.put("key", "value")
+"""
+    assert "2 passed" in run_pytest(tmp_path, source)
+
+
+@pytest.mark.release
+def test_the_documented_tests_pass_despite_production_settings(tmp_path):
+    section = (ROOT / "docs/python.md").read_text().partition("## Testing your application")[2]
+    (source,) = [
+        block
+        for block in re.findall(r"```python\n(.*?)```", section, re.DOTALL)
+        if "shardkv_cluster" in block
+    ]
+    production = {"SHARDKV_TOKEN_FILE": "/missing", "SHARDKV_TLS_CA": "/missing"}
+    assert "2 passed" in run_pytest(tmp_path, source, **production)
+
+
+@pytest.mark.release
+def test_a_cluster_survives_kills_and_cleans_up():
+    async def kill_from_a_coroutine(cluster):
+        async with shardkv.aio.connect(cluster.endpoints) as kv:
+            killed = cluster.kill_leader("key")
+            assert await kv.get("key") == b"value"
+            return killed
+
+    with LocalCluster(groups=2) as cluster:
+        kv = cluster.connect()
+        kv.put("key", "value")
+        killed = asyncio.run(kill_from_a_coroutine(cluster))
+        assert cluster.leader("key") != killed
+        with pytest.raises(shardkv.InvalidArgument, match="already killed"):
+            cluster.kill(killed)
+
+        second = cluster.kill_leader("key")
+        with pytest.raises(shardkv.Unavailable):
+            kv.get("key", timeout=0.3)
+        cluster.restart(killed)
+        assert kv.get("key", timeout=30) == b"value"
+        cluster.restart(second)
+        with pytest.raises(shardkv.InvalidArgument, match="still running"):
+            cluster.restart(second)
+        with pytest.raises(shardkv.InvalidArgument, match="the nodes are n1, n2, n3"):
+            cluster.kill("n4")
+
+    assert not cluster.directory.exists()
+    assert not any(map(listens, cluster.endpoints.split(",")))
+    with pytest.raises(shardkv.Closed):
+        kv.get("key")
+    with pytest.raises(shardkv.Closed):
+        cluster.restart("n1")
+
+
+@pytest.mark.release
+def test_the_nodes_exit_when_the_test_process_is_killed(tmp_path):
+    program = (
+        "import sys; from shardkv.testing import LocalCluster; "
+        "print(LocalCluster(sys.argv[1], nodes=1).endpoints, flush=True); sys.stdin.read()"
+    )
+    with subprocess.Popen(
+        [sys.executable, "-c", program, tmp_path],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as process:
+        endpoint = process.stdout.readline().strip()
+        assert listens(endpoint)
+        process.kill()
+    wait_for(lambda: not listens(endpoint), "the node to exit")
+
+
+def test_a_node_that_cannot_start_is_reported_with_its_output(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONHOME", str(tmp_path / "missing"))
+    with pytest.raises(shardkv.Unavailable, match=r"(?s)n1 failed to start: .*Fatal Python error"):
+        LocalCluster(tmp_path / "cluster", nodes=1)
+
+
+@pytest.mark.parametrize("shape", [{"nodes": 0}, {"nodes": 10}, {"groups": 0}])
+def test_an_invalid_shape_is_rejected(shape):
+    with pytest.raises(shardkv.InvalidArgument, match="must be"):
+        LocalCluster(**shape)
+
+
+def test_a_directory_with_other_files_is_left_alone(tmp_path):
+    (tmp_path / "notes.txt").write_text("mine")
+    with pytest.raises(shardkv.InvalidArgument, match="not empty"):
+        LocalCluster(tmp_path)
+    assert [path.name for path in tmp_path.iterdir()] == ["notes.txt"]
