@@ -4,6 +4,7 @@ The other writes are `Put`, `Append` and `Delete` from `shardkv/types.py`. See
 `docs/transactions.md` for usage.
 """
 
+from datetime import timedelta
 from typing import NamedTuple, TypeAlias
 
 from shardkv.types import BatchOperation, Keep
@@ -53,13 +54,14 @@ class Add(NamedTuple):
         key: The key to change. A missing key counts as 0.
         number: The amount to add, which may be negative.
         if_version: Fail unless the key has this version. 0 means that it must not exist.
-        ttl: The key's new TTL in seconds. None removes the TTL, and `KEEP` leaves it unchanged.
+        ttl: The key's new TTL, in seconds or as a `timedelta`. None removes the TTL, and `KEEP`
+            leaves it unchanged.
     """
 
     key: bytes | str
     number: int = 1
     if_version: int | None = None
-    ttl: float | Keep | None = None
+    ttl: float | timedelta | Keep | None = None
 
 
 Checked: TypeAlias = Version | Value | AtLeast

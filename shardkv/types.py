@@ -3,6 +3,7 @@
 The configuration types (`ShardId`, `ConfigNumber`, `ShardConfig`) are defined by the controller.
 """
 
+from datetime import timedelta
 from enum import Enum, IntEnum
 from typing import Final, NamedTuple, NewType, TypeAlias
 
@@ -141,13 +142,14 @@ class Put(NamedTuple):
         key: The key to write.
         value: The new value.
         if_version: Fail unless the key has this version. 0 means that it must not exist.
-        ttl: The key's new TTL in seconds. None removes the TTL, and `KEEP` leaves it unchanged.
+        ttl: The key's new TTL, in seconds or as a `timedelta`. None removes the TTL, and `KEEP`
+            leaves it unchanged.
     """
 
     key: bytes | str
     value: bytes | str
     if_version: int | None = None
-    ttl: float | Keep | None = None
+    ttl: float | timedelta | Keep | None = None
 
 
 class Append(NamedTuple):
@@ -157,13 +159,14 @@ class Append(NamedTuple):
         key: The key to write. A missing key counts as empty.
         value: The data to append.
         if_version: Fail unless the key has this version. 0 means that it must not exist.
-        ttl: The key's new TTL in seconds. None removes the TTL, and `KEEP` leaves it unchanged.
+        ttl: The key's new TTL, in seconds or as a `timedelta`. None removes the TTL, and `KEEP`
+            leaves it unchanged.
     """
 
     key: bytes | str
     value: bytes | str
     if_version: int | None = None
-    ttl: float | Keep | None = None
+    ttl: float | timedelta | Keep | None = None
 
 
 class Delete(NamedTuple):

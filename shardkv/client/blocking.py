@@ -23,6 +23,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import suppress
+from datetime import timedelta
 from functools import wraps
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, get_args
@@ -185,13 +186,16 @@ class Transaction:
     def __delitem__(self, key: bytes | str) -> None:
         self._open().delete(key)
 
-    def put(self, key: bytes | str, value: bytes | str, *, ttl: float | Keep | None = None) -> None:
+    def put(
+        self, key: bytes | str, value: bytes | str, *, ttl: float | timedelta | Keep | None = None
+    ) -> None:
         """Set the value of a key when the transaction commits, like `t[key] = value`.
 
         Args:
             key: The key to write.
             value: The new value.
-            ttl: The key's new TTL in seconds. None removes the TTL, and `KEEP` leaves it unchanged.
+            ttl: The key's new TTL, in seconds or as a `timedelta`. None removes the TTL, and `KEEP`
+                leaves it unchanged.
         """
         self._open().put(key, value, ttl)
 

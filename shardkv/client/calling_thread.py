@@ -27,6 +27,7 @@ Nothing here takes a lock, so a signal handler may call the client in the middle
 """
 
 import asyncio
+from datetime import timedelta
 from functools import partial
 from threading import get_ident
 from time import monotonic
@@ -159,7 +160,7 @@ class CallingThread:
         key: bytes | str,
         value: bytes | str,
         *,
-        ttl: float | Keep | None = None,
+        ttl: float | timedelta | Keep | None = None,
         if_version: int | None = None,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
@@ -180,7 +181,7 @@ class CallingThread:
         key: bytes | str,
         value: bytes | str,
         *,
-        ttl: float | Keep | None = None,
+        ttl: float | timedelta | Keep | None = None,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
@@ -213,7 +214,7 @@ class CallingThread:
         key: bytes | str,
         number: int = 1,
         *,
-        ttl: float | Keep | None = None,
+        ttl: float | timedelta | Keep | None = None,
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> int | None:
@@ -229,7 +230,7 @@ class CallingThread:
         op: Op,
         key: bytes | str,
         value: bytes | str,
-        ttl: float | Keep | None,
+        ttl: float | timedelta | Keep | None,
         if_version: int | None,
         session: ReadSession | None,
         once: IdempotencyKey | str | bytes | None,

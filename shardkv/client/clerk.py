@@ -15,6 +15,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from random import Random
 from typing import TYPE_CHECKING, Final, TypeVar, overload
 
@@ -346,7 +347,7 @@ class Clerk:
         key: bytes | str,
         value: bytes | str,
         *,
-        ttl: float | Keep | None = None,
+        ttl: float | timedelta | Keep | None = None,
         if_version: int | None = None,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
@@ -359,8 +360,9 @@ class Clerk:
         Args:
             key: The key to write, 1 to 4,096 bytes.
             value: The new value, at most 1 MiB.
-            ttl: The number of seconds after which the key expires, from 0.001 to 10 years. Every
-                write replaces the TTL: None removes it, and `KEEP` leaves it unchanged.
+            ttl: The time after which the key expires, in seconds or as a `timedelta`, from 1 ms to
+                10 years. Every write replaces the TTL: None removes it, and `KEEP` leaves it
+                unchanged.
             if_version: Write only if the key has this version (compare-and-swap). Use 0 to write
                 only if the key does not exist.
             session: A session from `session()`. Later reads in the session reflect this write.
@@ -407,7 +409,7 @@ class Clerk:
         key: bytes | str,
         value: bytes | str,
         *,
-        ttl: float | Keep | None = None,
+        ttl: float | timedelta | Keep | None = None,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
@@ -498,6 +500,7 @@ class Clerk:
         self,
         values: Mapping[Key, bytes | str],
         *,
+        ttl: float | timedelta | Keep | None = None,
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> dict[Key, Version]:
@@ -508,6 +511,7 @@ class Clerk:
 
         Args:
             values: A mapping from keys to their new values.
+            ttl: The TTL of every key, as for `put`.
             session: A session, as for `put`.
             timeout: The timeout for each key, in seconds.
 
@@ -516,9 +520,10 @@ class Clerk:
         """
 
         asked = mapping(values, "values", "{key: value}")
+        ttl_ms(ttl)  # Report an invalid TTL once, even if there are no keys.
 
         async def one(key: Key) -> Version:
-            return await self.put(key, asked[key], session=session, timeout=timeout)
+            return await self.put(key, asked[key], ttl=ttl, session=session, timeout=timeout)
 
         done, failure = await for_each_key(one, [*asked])
         if failure is not None:
@@ -735,7 +740,7 @@ class Clerk:
         key: bytes | str,
         number: int = 1,
         *,
-        ttl: float | Keep | None = None,
+        ttl: float | timedelta | Keep | None = None,
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> int:
@@ -954,14 +959,17 @@ class Clerk:
 
     get_living = get_with_ttl  # The older name.
 
-    async def expire(self, key: bytes | str, ttl: float, *, timeout: float | None = None) -> bool:
+    async def expire(
+        self, key: bytes | str, ttl: float | timedelta, *, timeout: float | None = None
+    ) -> bool:
         """Set the TTL of an existing key, replacing any previous TTL.
 
         The value and version do not change. The errors are the same as for `put`.
 
         Args:
             key: The key to change.
-            ttl: The number of seconds after which the key expires, from 0.001 to 10 years.
+            ttl: The time after which the key expires, in seconds or as a `timedelta`, from 1 ms to
+                10 years.
             timeout: The timeout in seconds.
 
         Returns:
@@ -1067,7 +1075,7 @@ class Clerk:
 
         return Cache(self, prefix, mib, max_age)
 
-    def lease(self, ttl: float = LEASE_SECONDS) -> "Lease":
+    def lease(self, ttl: float | timedelta = LEASE_SECONDS) -> "Lease":
         """Create a lease for ephemeral keys, which exist only while this process is alive.
 
         The client renews the keys in the background and deletes them at the end of the `async with`
@@ -1079,7 +1087,8 @@ class Clerk:
         ```
 
         Args:
-            ttl: The time after which the keys expire if the process dies, from 5 seconds to 1 day.
+            ttl: The time after which the keys expire if the process dies, in seconds or as a
+                `timedelta`, from 5 seconds to 1 day.
         """
         from shardkv.client.recipes.leases import Lease, lease_seconds  # Imported on first use.
 
@@ -1090,7 +1099,7 @@ class Clerk:
         name: bytes | str,
         *,
         wait: float | None = None,
-        ttl: float = LOCK_SECONDS,
+        ttl: float | timedelta = LOCK_SECONDS,
         value: bytes | str = b"",
     ) -> "Lock":
         """Create a distributed lock, which is acquired by entering an `async with` block.
@@ -1107,8 +1116,8 @@ class Clerk:
             name: The name of the lock, 1 to 1,024 bytes.
             wait: The number of seconds to wait before raising `LockTimeout`. Use 0 to try once, or
                 None to wait forever.
-            ttl: The time after which the lock is released if the process dies, from 5 seconds to 1
-                day.
+            ttl: The time after which the lock is released if the process dies, in seconds or as a
+                `timedelta`, from 5 seconds to 1 day.
             value: Up to 4,096 bytes that identify the holder. Other clients read them with
                 `holder`.
         """
@@ -1336,7 +1345,7 @@ class Clerk:
         op: Op,
         key: bytes | str,
         value: bytes | str,
-        ttl: float | Keep,
+        ttl: float | timedelta | Keep,
         if_version: int | None,
         *,
         session: ReadSession | None,

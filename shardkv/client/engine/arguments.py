@@ -6,6 +6,7 @@ Parameters typed as `object` come straight from the caller and are checked at ru
 import asyncio
 import math
 from collections.abc import Iterable, Mapping
+from datetime import timedelta
 from typing import Any, Final, TypeVar
 
 from shardkv.client.engine.operation import Pending
@@ -99,11 +100,11 @@ def seconds_of(timeout: object, what: str = "timeout") -> float:
     raise InvalidArgument(f"{what} must be a number of seconds, not {type(timeout).__name__}")
 
 
-def invalid_timeout_error(seconds: float, what: str = "timeout") -> ShardKVError:
+def invalid_timeout_error(seconds: float) -> ShardKVError:
     """Return the error for a timeout that is NaN or not positive."""
     if math.isnan(seconds):
-        return InvalidArgument(f"{what} must be a number of seconds, not NaN")
-    return Unavailable(f"{what} of {seconds:g} s leaves no time for the request: nothing was sent")
+        return InvalidArgument("timeout must be a number of seconds, not NaN")
+    return Unavailable(f"timeout of {seconds:g} s leaves no time for the request: nothing was sent")
 
 
 def check_session(session: object, cluster: bytes) -> ReadSession | None:
@@ -227,11 +228,12 @@ def ttl_ms(seconds: object) -> int | None:
     return KEEP_MS if seconds is KEEP else new_ttl_ms(seconds)
 
 
-def new_ttl_ms(seconds: object) -> int:
-    """Validate a TTL in seconds and return it in milliseconds, or raise `InvalidArgument`."""
+def new_ttl_ms(ttl: object) -> int:
+    """Convert a TTL in seconds or a `timedelta` to milliseconds, or raise `InvalidArgument`."""
+    seconds: object = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if type(seconds) not in (int, float):
         kind = type(seconds).__name__
-        raise InvalidArgument(f"ttl must be a number of seconds, not {kind}")
+        raise InvalidArgument(f"ttl must be a number of seconds or a timedelta, not {kind}")
     assert isinstance(seconds, int | float)
     if not TTL_SECONDS_MIN <= seconds <= TTL_SECONDS_MAX:  # This also rejects NaN.
         raise TtlOutOfRange(seconds)

@@ -21,6 +21,7 @@ from collections import OrderedDict
 from collections.abc import Generator
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking
@@ -116,7 +117,7 @@ class Cache:
         key: bytes | str,
         value: bytes | str,
         *,
-        ttl: float | Keep | None = None,
+        ttl: float | timedelta | Keep | None = None,
         timeout: float | None = None,
     ) -> Version:
         """Write a key as `Store.put` does. The next `get` on this cache reflects the write."""

@@ -6,6 +6,7 @@ therefore cannot change anything.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from shardkv.client.recipes.files import Files, PutHead
@@ -69,7 +70,7 @@ class Fenced:
         value: bytes | str,
         *,
         if_version: int | None = None,
-        ttl: float | Keep | None = None,
+        ttl: float | timedelta | Keep | None = None,
         timeout: float | None = None,
     ) -> Token:
         """Write a key as `Store.put` does, or raise `LockLost` if the lock is no longer held."""
@@ -80,7 +81,7 @@ class Fenced:
         key: bytes | str,
         value: bytes | str,
         *,
-        ttl: float | Keep | None = None,
+        ttl: float | timedelta | Keep | None = None,
         timeout: float | None = None,
     ) -> Token:
         """Append as `Store.append` does, or raise `LockLost` if the lock is no longer held."""
@@ -99,7 +100,7 @@ class Fenced:
         key: bytes | str,
         number: int = 1,
         *,
-        ttl: float | Keep | None = None,
+        ttl: float | timedelta | Keep | None = None,
         timeout: float | None = None,
     ) -> int:
         """Add to a key as `Store.add` does, or raise `LockLost` if the lock is no longer held."""

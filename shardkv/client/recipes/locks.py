@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from raft.host.background import Work, start_background_task
 from shardkv.client.blocking import LoopCaller, Transaction, blocking, blocking_on_several, transact
-from shardkv.client.engine.arguments import invalid_timeout_error, octets, seconds_of
+from shardkv.client.engine.arguments import octets, seconds_of
 from shardkv.client.recipes.fenced import Fenced
 from shardkv.client.recipes.leases import LEAVE_SECONDS, lease_seconds
 from shardkv.client.recipes.lock_queue import VALUE_BYTES_MAX, ClaimValidity, claim_prefix, queue
@@ -108,7 +108,10 @@ class Lock:
         self._place = claim_prefix(octets(name, "name"))
         self._wait = inf if wait is None else seconds_of(wait, "wait")
         if not self._wait >= 0:
-            raise invalid_timeout_error(self._wait, "wait")
+            raise InvalidArgument(
+                f"wait must be at least 0 seconds, not {self._wait:g}; use 0 to try once, or None "
+                "to wait forever"
+            )
         self._ttl = lease_seconds(ttl)
         self._value = octets(value, "value")
         if len(self._value) > VALUE_BYTES_MAX:

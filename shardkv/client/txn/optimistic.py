@@ -14,6 +14,7 @@ validated in that case too, and the exception propagates only if they were consi
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from datetime import timedelta
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
@@ -62,7 +63,7 @@ class ReadWriteSet:
         """Return the attempt's own write to a key, or None."""
         return self._written.get(key)
 
-    def put(self, key: object, value: object, ttl: float | Keep | None = None) -> None:
+    def put(self, key: object, value: object, ttl: float | timedelta | Keep | None = None) -> None:
         self.expect_open()
         name, data = key_of(key), octets(value, "value")
         check_value(data)
@@ -178,13 +179,16 @@ class Transaction:
     def __delitem__(self, key: bytes | str) -> None:
         self.notes.delete(key)
 
-    def put(self, key: bytes | str, value: bytes | str, *, ttl: float | Keep | None = None) -> None:
+    def put(
+        self, key: bytes | str, value: bytes | str, *, ttl: float | timedelta | Keep | None = None
+    ) -> None:
         """Set the value of a key when the transaction commits, like `t[key] = value`.
 
         Args:
             key: The key to write.
             value: The new value.
-            ttl: The key's new TTL in seconds. None removes the TTL, and `KEEP` leaves it unchanged.
+            ttl: The key's new TTL, in seconds or as a `timedelta`. None removes the TTL, and `KEEP`
+                leaves it unchanged.
         """
         self.notes.put(key, value, ttl)
 
