@@ -130,7 +130,12 @@ FLOORS: Final = (
     ("cli",),
 )
 """The rooms of `shardkv/`. Each may import from the floors below its own, and nothing else."""
-NO_CLIENT_S: Final = ("shardkv/node/", "labrpc/grpc/server.py", "shardkv/settings/yaml_file.py")
+NO_CLIENT_S: Final = (
+    "shardkv/node/",
+    "labrpc/grpc/server.py",
+    "shardkv/settings/yaml_file.py",
+    "shardkv/datadir/cluster_file.py",
+)
 """What the client's modules import only to run a store, to open a port, or to read settings."""
 FUNCTION_LINES_MAX: Final = 70
 """Without the docstring: what a reader keeps in mind at once is a function. Classes have no limit:
@@ -138,7 +143,7 @@ one that is cut into storeys to keep it has to be put together again by each rea
 LONG: Final = frozenset({"kv_service"})
 """Functions from before the limit. The list only gets shorter."""
 FACES: Final = {"__main__": "cli", "testing": "process"} | dict.fromkeys(
-    ("__init__", "aio", "filesystem", "public_api", "sync", "tls"), "face"
+    ("__init__", "aio", "client_environment", "filesystem", "public_api", "sync", "tls"), "face"
 )
 
 

@@ -29,18 +29,15 @@ from shardkv.admin.cluster_init import (
 )
 from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.request import (
-    ENDPOINTS_VARIABLE,
-    PLACES,
     PathType,
     Request,
     Seconds,
     WholeNumber,
     all_down,
-    cluster_file,
-    parse_endpoints,
     run,
     short,
 )
+from shardkv.client_environment import ENDPOINTS_VARIABLE, PLACES, cluster_file, parse_endpoints
 from shardkv.datadir import cluster_file as datadir_cluster_file
 from shardkv.datadir import location_check, node_directory, node_secret
 from shardkv.datadir.node_directory import SETTINGS_FILE

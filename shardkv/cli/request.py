@@ -22,7 +22,16 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 import click
 
 from shardkv.cli import output
-from shardkv.datadir import CLUSTER_FILE
+from shardkv.client_environment import (
+    ENDPOINTS_VARIABLE,
+    TLS_KEYS,
+    cluster_file,
+    find_endpoints,
+    find_login,
+    find_tls,
+    parse_endpoints,
+    read_cluster_file,
+)
 from shardkv.errors import Unavailable, unavailable
 from shardkv.settings import env, secret_files, values
 from shardkv.settings.values import ConfigError
@@ -36,37 +45,7 @@ if TYPE_CHECKING:
     from shardkv.settings.tls import TlsFiles
 
 
-DEFAULT_FILE: Final = Path("data") / CLUSTER_FILE
-PLACES: Final = (DEFAULT_FILE, Path(CLUSTER_FILE))
 UP_LOCK: Final = "up.lock"
-NODES_HERE: Final = ("data", "data*", "data/*")
-"""Glob patterns for the usual directories of manually started nodes."""
-
-
-def cluster_file() -> Path | None:
-    """Return the cluster file of `shardkv up` in ./data or the current directory, if any."""
-    return next((file for file in PLACES if file.exists()), None)
-
-
-def _read_cluster_file(path: Path) -> "ClusterFile":
-    from shardkv.datadir.cluster_file import read  # This loads the YAML parser.
-
-    return read(path)
-
-
-def nodes_here() -> tuple[str, ...]:
-    """Return the client addresses of the nodes whose data directories are under the current one.
-
-    Raises:
-        ConfigError: A node's settings are invalid.
-    """
-    from shardkv.settings import sources
-
-    files = {
-        file for place in NODES_HERE for file in Path().glob(f"{place}/{sources.SETTINGS_FILE}")
-    }
-    found = (sources.read_file(file).get("client") for file in sorted(files))
-    return tuple(dict.fromkeys(str(one.text) for one in found if one is not None))
 
 
 def known_locations(addresses: Sequence[str]) -> tuple["NodeLocation", ...]:
@@ -85,7 +64,7 @@ def known_locations(addresses: Sequence[str]) -> tuple["NodeLocation", ...]:
 def _file_of(addresses: Sequence[str]) -> "ClusterFile | None":
     try:
         place = cluster_file()
-        file = _read_cluster_file(place) if place is not None else None
+        file = read_cluster_file(place) if place is not None else None
     except ConfigError:
         return None  # Callers that need the file report the error.
     return file if file is not None and set(addresses) & set(file.endpoints) else None
@@ -130,9 +109,6 @@ def short(directory: str) -> str:
 
 TIMEOUT_SECONDS: Final = 10.0
 TIMEOUT_SECONDS_MAX: Final = 3600.0
-ENDPOINTS_VARIABLE: Final = "SHARDKV_ENDPOINTS"
-
-SEEDS_VARIABLE: Final = env.variable("seeds")
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -155,30 +131,14 @@ class Request:
     def addresses(self) -> tuple[str, ...]:
         """Return the client addresses of the cluster's nodes.
 
-        The sources, in order of precedence, are `--endpoints`, SHARDKV_ENDPOINTS, the cluster file
-        in ./data, SHARDKV_SEEDS, and node directories under the current directory.
+        `--endpoints` takes precedence over the sources that `find_endpoints` reads.
 
         Raises:
             ConfigError: No address was found, or one is invalid.
         """
-        given = env.environment()
         if self.endpoints is not None:
             return parse_endpoints(self.endpoints, "--endpoints")
-        if ENDPOINTS_VARIABLE in given:
-            # Strip any credentials (see `login`), which must never appear in a message.
-            nodes = given[ENDPOINTS_VARIABLE].rpartition("@")[2]
-            return parse_endpoints(nodes, ENDPOINTS_VARIABLE)
-        file = cluster_file()
-        if file is not None:
-            return _read_cluster_file(file).endpoints
-        if seeds := given.get(SEEDS_VARIABLE):
-            return parse_endpoints(seeds, SEEDS_VARIABLE)
-        if here := nodes_here():
-            return here
-        raise ConfigError(
-            f"no cluster found: pass --endpoints, set {ENDPOINTS_VARIABLE}, or run from the "
-            f"directory that contains {DEFAULT_FILE} (created by `shardkv up`)"
-        )
+        return find_endpoints("--endpoints")
 
     def for_commands(self) -> dict[str, str]:
         """Return the variables that let a child `shardkv` reach the same cluster as the same user.
@@ -230,17 +190,7 @@ class Request:
         Raises:
             ConfigError: A certificate was given without a CA, or a path is invalid.
         """
-        environment = env.environment()
-        given = dict(zip(TLS_KEYS, self.given_tls, strict=True))
-        texts = {
-            key: text if text is not None else environment.get(env.variable(key))
-            for key, text in given.items()
-        }
-        if not any(texts.values()):
-            return None
-        from shardkv.settings.tls import of_texts
-
-        return of_texts(texts, env.flag)
+        return find_tls(env.flag, self.given_tls)
 
     def login(self) -> "Login":
         """Return the credentials from `--token-file`, else the environment, else the saved login.
@@ -249,32 +199,15 @@ class Request:
         """
         from shardkv.client import credentials
 
-        environment = env.environment()
-        clear = credentials.allows_cleartext_login(environment)
-        if self.token_file is not None:
-            file = secret_files.path_of(self.token_file, "--token-file").absolute()
-            return credentials.Login(file=file, may_be_seen=clear)
-        login = credentials.login_from_environment(environment)
-        if login is None and self.endpoints is None:
-            nodes = environment.get(ENDPOINTS_VARIABLE, "")
-            login, _ = credentials.split_login(nodes, clear_login=clear)
-        return login or credentials.saved_login(environment)
+        if self.token_file is None:
+            return find_login(in_endpoints=self.endpoints is None)
+        file = secret_files.path_of(self.token_file, "--token-file").absolute()
+        clear = credentials.allows_cleartext_login(env.environment())
+        return credentials.Login(file=file, may_be_seen=clear)
 
 
 LOCK: Final = "SHARDKV_LOCK"
 """The variable that `shardkv lock` sets; see `fenced_by_env.py`."""
-TLS_KEYS: Final = ("tls_ca", "tls_cert", "tls_key")
-
-
-def parse_endpoints(text: str, source: str) -> tuple[str, ...]:
-    """Parse `host:port,host:port` and remove duplicates. `source` labels error messages."""
-    found: dict[str, None] = {}
-    for item in text.split(","):
-        try:
-            found[values.address(item.strip())] = None
-        except ValueError as error:
-            raise ConfigError(f"{source}: {quoted(item)} {error}") from error
-    return tuple(found)
 
 
 class PathType(click.Path):

@@ -14,7 +14,8 @@ import click
 from raft.errors import DataUnusable
 from shardkv.admin.cluster_init import REPLICAS_DEFAULT, REPLICAS_MAX
 from shardkv.cli.options import port_conflict_hint
-from shardkv.cli.request import PathType, WholeNumber, parse_endpoints, short
+from shardkv.cli.request import PathType, WholeNumber, short
+from shardkv.client_environment import parse_endpoints
 from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.process.standard_streams import make_streams_nonblocking
 from shardkv.settings import sources, values

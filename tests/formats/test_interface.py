@@ -5,6 +5,7 @@ generates it). A missing line means that a call, command, route or name was remo
 meaning, and must be restored. Additions to the interface do not need a line in the file.
 """
 
+import re
 from pathlib import Path
 
 import pytest
@@ -19,9 +20,27 @@ def today() -> set[str]:
     return set(facts())
 
 
+def holds(fact: str, today: set[str]) -> bool:
+    """Return whether a fact is still true. A required parameter may have become optional."""
+    if fact in today:
+        return True
+    if call := re.fullmatch(r"(python \S+ needs) \((.*)\)", fact):
+        names = call[2].split(", ")
+        return any(f"{call[1]} ({', '.join(names[:n])})" in today for n in range(len(names)))
+    return any(other.startswith(f"{fact}, else ") for other in today)
+
+
+def test_a_parameter_may_become_optional_but_not_required() -> None:
+    required = {"python f needs (a, b)", "python f takes b (argument 1)"}
+    optional = {"python f needs (a)", "python f takes b (argument 1), else None"}
+
+    assert all(holds(fact, optional) for fact in required)
+    assert not any(holds(fact, required) for fact in optional)
+
+
 @pytest.mark.parametrize("kept", KEPT, ids=lambda path: path.stem)
 def test_what_programs_rely_on_is_still_there(kept: Path, today: set[str]) -> None:
-    missing = [fact for fact in kept.read_text().splitlines() if fact not in today]
+    missing = [fact for fact in kept.read_text().splitlines() if not holds(fact, today)]
 
     assert not missing, "\n".join(missing)
 

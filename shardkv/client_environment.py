@@ -1,0 +1,157 @@
+"""Finds a cluster's endpoints, TLS files and credentials in the environment.
+
+The command line and `connect()` without endpoints both use these functions, so a program reaches
+the same cluster as the same user as `shardkv get` does in the same shell and directory.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from shardkv.datadir import CLUSTER_FILE
+from shardkv.settings import env, values
+from shardkv.settings.values import ConfigError
+from shardkv.util.text import quoted
+
+if TYPE_CHECKING:
+    from shardkv.client.credentials import Login
+    from shardkv.datadir.cluster_file import ClusterFile
+    from shardkv.settings.tls import TlsFiles
+
+ENDPOINTS_VARIABLE: Final = env.variable("endpoints")
+SEEDS_VARIABLE: Final = env.variable("seeds")
+TLS_KEYS: Final = ("tls_ca", "tls_cert", "tls_key")
+DEFAULT_FILE: Final = Path("data") / CLUSTER_FILE
+PLACES: Final = (DEFAULT_FILE, Path(CLUSTER_FILE))
+NODES_HERE: Final = ("data", "data*", "data/*")
+"""Glob patterns for the usual directories of manually started nodes."""
+
+
+def cluster_file() -> Path | None:
+    """Return the cluster file of `shardkv up` in ./data or the current directory, if any."""
+    return next((file for file in PLACES if file.exists()), None)
+
+
+def read_cluster_file(path: Path) -> "ClusterFile":
+    from shardkv.datadir.cluster_file import read  # This loads the YAML parser.
+
+    return read(path)
+
+
+def nodes_here() -> tuple[str, ...]:
+    """Return the client addresses of the nodes whose data directories are under the current one.
+
+    Raises:
+        ConfigError: A node's settings are invalid.
+    """
+    from shardkv.settings import sources
+
+    files = {
+        file for place in NODES_HERE for file in Path().glob(f"{place}/{sources.SETTINGS_FILE}")
+    }
+    found = (sources.read_file(file).get("client") for file in sorted(files))
+    return tuple(dict.fromkeys(str(one.text) for one in found if one is not None))
+
+
+def parse_endpoints(text: str, source: str) -> tuple[str, ...]:
+    """Parse `host:port,host:port` and remove duplicates. `source` labels error messages."""
+    found: dict[str, None] = {}
+    for item in text.split(","):
+        try:
+            found[values.address(item.strip())] = None
+        except ValueError as error:
+            raise ConfigError(f"{source}: {quoted(item)} {error}") from error
+    return tuple(found)
+
+
+def find_endpoints(argument: str) -> tuple[str, ...]:
+    """Return the client addresses of the cluster's nodes.
+
+    The sources, in order of precedence, are SHARDKV_ENDPOINTS, the cluster file in ./data,
+    SHARDKV_SEEDS, and node directories under the current directory.
+
+    Args:
+        argument: The option or parameter that takes endpoints, for the error message.
+
+    Raises:
+        ConfigError: No address was found, or one is invalid.
+    """
+    if ENDPOINTS_VARIABLE in env.environment():
+        # Strip any credentials (see `find_login`), which must never appear in a message.
+        nodes = env.environment()[ENDPOINTS_VARIABLE].rpartition("@")[2]
+        return parse_endpoints(nodes, ENDPOINTS_VARIABLE)
+    if (file := cluster_file()) is not None:
+        return read_cluster_file(file).endpoints
+    if seeds := env.environment().get(SEEDS_VARIABLE):
+        return parse_endpoints(seeds, SEEDS_VARIABLE)
+    if here := nodes_here():
+        return here
+    raise ConfigError(
+        f"no cluster found: pass {argument}, set {ENDPOINTS_VARIABLE}, or run from the "
+        f"directory that contains {DEFAULT_FILE} (created by `shardkv up`)"
+    )
+
+
+def find_tls(
+    named: Callable[[str], str], given: Sequence[str | None] = (None, None, None)
+) -> "TlsFiles | None":
+    """Return the TLS files, or None if there are none and connections are unencrypted.
+
+    Args:
+        named: Returns the flag or variable name of a setting, for error messages.
+        given: The CA, certificate and key, each of which overrides its variable unless it is None.
+
+    Raises:
+        ConfigError: A certificate was given without a CA, or a path is invalid.
+    """
+    texts = {
+        key: text if text is not None else env.environment().get(env.variable(key))
+        for key, text in zip(TLS_KEYS, given, strict=True)
+    }
+    if not any(texts.values()):
+        return None
+    from shardkv.settings.tls import of_texts
+
+    return of_texts(texts, named)
+
+
+def find_login(*, in_endpoints: bool = True) -> "Login":
+    """Return the credentials from their variables, else SHARDKV_ENDPOINTS, else the saved login.
+
+    Args:
+        in_endpoints: Whether to use credentials in SHARDKV_ENDPOINTS. They belong to the addresses
+            in that variable, so they must not be sent to endpoints from another source.
+
+    Raises:
+        InvalidArgument: The credentials are malformed.
+    """
+    from shardkv.client import credentials
+
+    login = credentials.login_from_environment(env.environment())
+    if login is None and in_endpoints:
+        login, _ = credentials.split_login(
+            env.environment().get(ENDPOINTS_VARIABLE, ""),
+            clear_login=credentials.allows_cleartext_login(env.environment()),
+        )
+    return login or credentials.saved_login(env.environment())
+
+
+def connect_arguments(
+    tls: "TlsFiles | None", login: "Login | None", *, clear_login: bool
+) -> tuple[Sequence[str], "TlsFiles | None", "Login"]:
+    """Return the endpoints, TLS files and login for a call of `connect` without endpoints.
+
+    The caller's own `tls` and `login` take precedence over the environment.
+    """
+    try:
+        endpoints = find_endpoints("endpoints to connect()")
+    except ModuleNotFoundError as error:  # The client-only distribution has no YAML parser.
+        raise ConfigError(
+            "cannot read the cluster's files in the current directory without the full shardkv "
+            f"package; pass endpoints to connect() or set {ENDPOINTS_VARIABLE}"
+        ) from error
+    login = login or find_login()
+    if clear_login:
+        login = replace(login, may_be_seen=True)
+    return endpoints, tls or find_tls(env.variable), login
