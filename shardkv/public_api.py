@@ -13,7 +13,7 @@ from shardkv import aio
 
 _STORE: Final = (
     *("get", "get_row", "get_many", "put", "put_many", "append", "delete", "batch"),
-    *("list", "list_page", "shards_of", "session"),
+    *("list", "list_page", "count", "shards_of", "session"),
     *("txn", "add", "transact", "snapshot"),
     *("get_with_ttl", "get_living", "remaining", "expire", "persist", "renew"),
     *("copies", "with_copies", "merge"),

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, TypeVar, overload
 
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardConfig, ShardId
+from shardkv.client.counting import count_keys
 from shardkv.client.engine.arguments import (
     check_session,
     collection_items,
@@ -44,6 +45,7 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
 from shardkv.client.engine.shared_state import Tracer
 from shardkv.client.listing import ListPage, Lists
+from shardkv.client.selection import select
 from shardkv.client.siblings import merge, with_copies
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
@@ -828,6 +830,10 @@ class Clerk:
         self,
         prefix: bytes | str = b"",
         *,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        reverse: bool = False,
+        delimiter: bytes | str | None = None,
         after: bytes | str | None = None,
         token: str | None = None,
         limit: int = PAGE_ROWS_MAX,
@@ -844,9 +850,13 @@ class Clerk:
 
         Args:
             prefix: The prefix of the keys to list.
+            start: The inclusive lower bound, as for `list`.
+            end: The exclusive upper bound, as for `list`.
+            reverse: Whether to list in descending order.
+            delimiter: List only one level below `prefix`, as for `list`.
             after: Start after this key. Cannot be combined with `token`.
-            token: The token of the previous page, which must have had the same `prefix` and
-                `values`.
+            token: The token of the previous page, which must have had the same `prefix`, `start`,
+                `end`, `reverse`, `delimiter` and `values`.
             limit: The maximum number of keys, at least 1. Values above 1,000 are treated as 1,000.
             values: Whether to include the values.
             consistency: The consistency level, as for `get`.
@@ -857,8 +867,10 @@ class Clerk:
         Raises:
             InvalidArgument: The token was truncated or modified, or belongs to a different listing.
         """
+        selection = select(prefix, start, end, reverse, delimiter)
         return await self._lists.page(
-            octets(prefix, "prefix"),
+            selection.prefix,
+            bounds=selection.bounds,
             after=None if after is None else octets(after, "after"),
             token=token,
             limit=limit,
@@ -873,6 +885,10 @@ class Clerk:
         self,
         prefix: bytes | str = b"",
         *,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        reverse: bool = False,
+        delimiter: bytes | str | None = None,
         after: bytes | str | None = None,
         limit: int | None = None,
         values: bool = False,
@@ -891,8 +907,15 @@ class Clerk:
 
         Args:
             prefix: The prefix of the keys to list. By default, all keys are listed.
-            after: Start after this key, for example to resume an earlier listing.
-            limit: The maximum number of keys, or None for all.
+            start: List only keys that are greater than or equal to this one.
+            end: List only keys that are less than this one. If it is not greater than `start`, the
+                listing is empty.
+            reverse: Whether to list in descending order. `start` remains the lower bound.
+            delimiter: List only one level below `prefix`. Keys that contain the delimiter after the
+                prefix are replaced by one entry for each common prefix, which ends with the
+                delimiter and whose `is_prefix` is true.
+            after: Resume after this key or common prefix, in the direction of the listing.
+            limit: The maximum number of entries, or None for all.
             values: Whether to include the values. If false, each entry's `value` is None.
             consistency: The consistency level, as for `get`.
             max_age: The maximum staleness of a stale read, as for `get`.
@@ -905,8 +928,10 @@ class Clerk:
             Unavailable: The next page did not arrive in time. After this error or `TooStale`, you
                 can resume by passing the last key as `after`.
         """
+        selection = select(prefix, start, end, reverse, delimiter)
         return self._lists.rows(
-            octets(prefix, "prefix"),
+            selection.prefix,
+            bounds=selection.bounds,
             after=None if after is None else octets(after, "after"),
             limit=limit,
             values=values,
@@ -915,6 +940,42 @@ class Clerk:
             session=check_session(session, self._cluster),
             timeout=timeout,
         )
+
+    async def count(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        consistency: Consistency | str = Consistency.LINEARIZABLE,
+        max_age: float | None = None,
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Return the number of keys that `list` would return, without transferring them.
+
+        The servers scan the keys in bounded steps, so the time grows with their number and size.
+        Like a listing, a count is not a snapshot: a key that exists throughout is counted exactly
+        once, and a key that is created or deleted meanwhile may or may not be counted.
+
+        Args:
+            prefix: The prefix of the keys to count. By default, all keys are counted.
+            start: Count only keys that are greater than or equal to this one.
+            end: Count only keys that are less than this one.
+            consistency: The consistency level, as for `get`.
+            max_age: The maximum staleness of a stale read, as for `get`.
+            session: A session, as for `get`.
+            timeout: The timeout for each step, in seconds.
+
+        Raises:
+            InvalidArgument: An argument is out of range, or the consistency level is unknown.
+            TooStale: No replica is known to be fresh enough for the next step.
+            Unavailable: The next step did not finish in time.
+        """
+        selection = select(prefix, start, end)
+        session = check_session(session, self._cluster)
+        way = self._lists.options(selection, False, consistency, max_age, session, timeout)
+        return await count_keys(self._lists, selection, way)
 
     async def shards_of(
         self, keys: Iterable[bytes | str], *, timeout: float | None = None

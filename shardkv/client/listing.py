@@ -11,15 +11,20 @@ each page reflects its range at a single point in time (`protocol/lists.py`). A 
 or deleted meanwhile may or may not be returned, so a listing is *not a snapshot*. The cursor is
 just one key per shard, so a listing continues across shard migrations.
 
+A listing with bounds, in reverse or with a delimiter works the same way, through the `list.range`
+RPC (`protocol/ranges.py`). Several groups may then return the same common prefix, and the merge
+keeps one.
+
 A listing buffers about 4 MiB of rows, or one page per group if that is more.
 """
 
 import asyncio
+import hashlib
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from heapq import heappop, heappush
-from typing import Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 
 import msgpack
 
@@ -32,6 +37,7 @@ from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
 from shardkv.client.engine.group_calls import Network, Route
 from shardkv.client.engine.read_session import ReadSession, seal, unseal
 from shardkv.client.engine.redirects import RetryAction
+from shardkv.client.selection import Selection
 from shardkv.consistency import Consistency, Reading, reading
 from shardkv.errors import InvalidArgument, ShardKVError, TooStale, Unavailable
 from shardkv.limits import (
@@ -55,15 +61,19 @@ from shardkv.protocol.lists import (
     decode_list_reply,
     encode_list,
 )
+from shardkv.protocol.ranges import LIST_RANGE, Bounds, RangeFrame, encode_range
 from shardkv.protocol.reads import UNKNOWN_AGE_MS, ReadFailureReason, Refusal
 from shardkv.routing import Routing, SlotRouting
 from shardkv.util.backoff import Backoff
+from shardkv.util.ordering import Descending
 
 HELD_BYTES_MAX: Final = 4 * MIB
 """Limit on the rows that a listing buffers, except that each group may return `FRAME_BYTES_MIN`."""
 FRAME_BYTES_MIN: Final = 16 * KIB
 """Minimum page size to request, however many groups there are."""
 CALL_SECONDS: Final = 2.0
+_WHOLE_PREFIX: Final = Bounds()
+_TOO_OLD: Final = "runs a version that does not support ranges or counts; upgrade it"
 
 
 class ListOptions(NamedTuple):
@@ -75,6 +85,7 @@ class ListOptions(NamedTuple):
     session: ReadSession | None
     timeout: float
     """Timeout in seconds for one round of page requests."""
+    bounds: Bounds = _WHOLE_PREFIX
 
 
 def pinned_shard(routing: Routing, prefix: bytes) -> ShardId | None:
@@ -93,9 +104,16 @@ def pinned_shard(routing: Routing, prefix: bytes) -> ShardId | None:
 class PageFetcher:
     """Fetches pages from the groups, retrying until all have arrived or the timeout expires."""
 
+    range_method: ClassVar[str] = LIST_RANGE
+    progress_renews_timeout: ClassVar[bool] = False
+    timeout_message: ClassVar[str] = (
+        "timed out fetching the next page{about}; resume the listing after the last key received"
+    )
+
     def __init__(self, network: Network, way: ListOptions) -> None:
         self._network = network
         self._way = way
+        self.bounds = way.bounds
         self._loop = asyncio.get_running_loop()
         self._backoff = Backoff(network.rng)
         self._spreads = way.reading.consistency is not Consistency.LINEARIZABLE
@@ -149,7 +167,8 @@ class PageFetcher:
             asked = []
             for gid, shards in groups.items():
                 starts = {shard: missing[shard] for shard in shards[:FRAME_OPERATIONS_MAX]}
-                rows = rows_wanted(rows_max, len(starts), of)
+                # Every group may have keys under every common prefix.
+                rows = rows_wanted(rows_max, of if self.bounds.delimiter else len(starts), of)
                 asked.append(self._ask(view, gid, starts, rows, len(groups), until))
             steps: list[RetryAction] = []
             for run, step in await asyncio.gather(*asked):
@@ -157,6 +176,8 @@ class PageFetcher:
                     del missing[shard]
                 if run.rows:
                     runs.append(run)
+                if run.shards and self.progress_renews_timeout:
+                    until = self._loop.time() + self._way.timeout
                 steps.append(RetryAction.GO if run.shards else step)
             refresh = RetryAction.REFRESH in steps
             if RetryAction.GO not in steps:
@@ -185,10 +206,7 @@ class PageFetcher:
         outage = self._network.outage()
         trouble = outage or self._route.trouble
         about = f" ({trouble})" if trouble else ""
-        error = Unavailable(
-            f"timed out fetching the next page{about}; resume the listing after the last key "
-            "received"
-        )
+        error = Unavailable(self.timeout_message.format(about=about))
         error.outage = outage
         return error
 
@@ -209,11 +227,12 @@ class PageFetcher:
         bytes_max = min(self._room, max(FRAME_BYTES_MIN, HELD_BYTES_MAX // groups))
         frame = self._frame(view, gid, cursors, rows_max, bytes_max)
         left = until - self._loop.time()  # Half of this is reserved for another member.
+        method, request = self._encode(frame)
         try:
             body = await self._network.transport.call(
-                to, LIST, encode_list(frame), timeout=min(CALL_SECONDS, left / 2)
+                to, method, request, timeout=min(CALL_SECONDS, left / 2)
             )
-            reply = decode_list_reply(body)
+            reply = self._decode(body, len(cursors))
         except (RpcError, BadFrame) as error:
             if isinstance(error, Refused) and error.code == "INVALID_ARGUMENT":
                 raise InvalidArgument(error.message) from None
@@ -221,6 +240,8 @@ class PageFetcher:
                 if denied := denial_of(error):
                     raise denied from None
                 self._silent.pop(gid, None)
+                if error.code == "UNIMPLEMENTED" and method != LIST:
+                    return self._member_failed(gid, to, _TOO_OLD, members)
             else:
                 self._room = max(FRAME_BYTES_MIN, bytes_max // 2)
                 silent = self._silent[gid] = self._silent.get(gid, 0) + 1
@@ -229,9 +250,23 @@ class PageFetcher:
             return self._member_failed(gid, to, str(error) or "request timed out", members)
         self._silent.pop(gid, None)
         self._room = min(2 * self._room, PAGE_BYTES_MAX)
-        if reply.status is not Status.ANSWERED or len(reply.parts) != len(cursors):
+        if not self._is_usable(reply, len(cursors)):
             return self._member_failed(gid, to, f"cannot serve group {gid} at the moment", members)
         return self._read(view, gid, cursors, reply)
+
+    def _encode(self, frame: ListFrame) -> tuple[str, bytes]:
+        """Return the method and the request. Plain listings use the method that every node has."""
+        if self.bounds == _WHOLE_PREFIX and self.range_method == LIST_RANGE:
+            return LIST, encode_list(frame)
+        return self.range_method, encode_range(RangeFrame(frame, self.bounds))
+
+    def _decode(self, body: bytes, shards: int) -> ListReply:
+        """Decode the response to a request about `shards` shards."""
+        return decode_list_reply(body)
+
+    @staticmethod
+    def _is_usable(reply: ListReply, shards: int) -> bool:
+        return reply.status is Status.ANSWERED and len(reply.parts) == shards
 
     def _frame(
         self,
@@ -265,11 +300,13 @@ class PageFetcher:
         through = reply.rows[-1].key if reply.rows else b""
         steps: list[RetryAction] = []
         in_vain = False
+        furthest = min if self.bounds.reverse else max
         for shard, part in zip(cursors, reply.parts, strict=True):
             if isinstance(part, ShardPage):
                 found.append(shard)
                 if part.more:  # This shard's cursor may already be beyond the other shards'.
-                    open_[shard] = max(through, cursors[shard] or b"")
+                    cursor = cursors[shard]
+                    open_[shard] = through if cursor is None else furthest(through, cursor)
                 self._route.redirects.answered(shard)
                 if session is not None:
                     session.note(shard, part.epoch, reply.applied)
@@ -349,6 +386,8 @@ class Scan:
         self._runs: dict[int, SortedRun] = {}
         self._number = 0  # ID of the latest run.
         self._heads: list[tuple[bytes, int]] = []  # Heap of each run's next key.
+        self._order: type[bytes] = Descending if pages.bounds.reverse else bytes
+        self._last: bytes | None = None  # The latest entry, in a listing with a delimiter.
 
     async def chunks(self) -> AsyncIterator[list[Listed]]:
         """Yield rows in key order, in chunks of as many as are known without another request.
@@ -374,13 +413,24 @@ class Scan:
                     run = self._runs[number]
                     chunk.append(run.rows.popleft())
                     if run.rows:
-                        heappush(self._heads, (run.rows[0].key, number))
+                        heappush(self._heads, (self._order(run.rows[0].key), number))
                     else:
                         self._end(number)
+            if self._pages.bounds.delimiter:
+                chunk = self._distinct(chunk)
             if self._limit is not None:
                 del chunk[self._limit - given :]
             given += len(chunk)
             yield chunk
+
+    def _distinct(self, rows: list[Listed]) -> list[Listed]:
+        """Drop the common prefixes that another group has already contributed."""
+        kept = []
+        for row in rows:
+            if row.key != self._last:
+                kept.append(row)
+                self._last = row.key
+        return kept
 
     def _end(self, number: int) -> None:
         """Retire an exhausted run.
@@ -403,7 +453,7 @@ class Scan:
         for run in runs:
             self._number += 1
             self._runs[self._number] = run
-            heappush(self._heads, (run.rows[0].key, self._number))
+            heappush(self._heads, (self._order(run.rows[0].key), self._number))
 
 
 async def visible(
@@ -443,7 +493,7 @@ class ListPage(NamedTuple):
     """One page of a listing, returned by `Store.list_page`.
 
     Attributes:
-        rows: The entries, in key order.
+        rows: The entries, in the order of the listing.
         token: The token to pass to `list_page` for the next page, or None if this is the last page.
     """
 
@@ -461,9 +511,30 @@ class Lists:
     """
 
     def __init__(self, network: Network, routing: Routing | None, timeout: float) -> None:
-        self._network = network
+        self.network = network
         self._routing = routing
         self._timeout = timeout
+
+    def options(
+        self,
+        selection: Selection,
+        values: bool,
+        consistency: Consistency | str,
+        max_age: float | None,
+        session: ReadSession | None,
+        timeout: float | None,
+    ) -> ListOptions:
+        """Validate the read options of a listing or count."""
+        seconds = self._timeout if timeout is None else seconds_of(timeout)
+        if not seconds > 0:
+            raise invalid_timeout_error(seconds)
+        return ListOptions(selection.scope, values, reading(consistency, max_age), session, seconds)
+
+    async def shards_of(self, pages: PageFetcher, prefix: bytes) -> list[ShardId]:
+        """Return the shards that may have keys with this prefix."""
+        nshards = await pages.shards()
+        pinned = pinned_shard(self._routing or SlotRouting(nshards), prefix)
+        return [ShardId(s) for s in range(nshards)] if pinned is None else [pinned]
 
     async def rows(
         self,
@@ -476,6 +547,7 @@ class Lists:
         max_age: float | None,
         session: ReadSession | None,
         timeout: float | None,
+        bounds: Bounds = _WHOLE_PREFIX,
     ) -> AsyncIterator[Listed]:
         """See `Clerk.list`."""
         _check_prefix(prefix)
@@ -483,17 +555,29 @@ class Lists:
             raise InvalidArgument(f"after must be at most {KEY_BYTES_MAX} bytes, not {len(after)}")
         if limit is not None:
             _check_limit(limit)
-        seconds = self._timeout if timeout is None else seconds_of(timeout)
-        if not seconds > 0:
-            raise invalid_timeout_error(seconds)
-        how = reading(consistency, max_age)
-        pages = PageFetcher(self._network, ListOptions(prefix, values, how, session, seconds))
-        nshards = await pages.shards()
-        pinned = pinned_shard(self._routing or SlotRouting(nshards), prefix)
-        shards = [ShardId(s) for s in range(nshards)] if pinned is None else [pinned]
-        async for chunk in visible(pages, shards, prefix, after, limit):
+        selection = Selection(prefix, bounds)
+        way = self.options(selection, values, consistency, max_age, session, timeout)
+        if bounds == _WHOLE_PREFIX:
+            pages = PageFetcher(self.network, way)
+            chunks = visible(pages, await self.shards_of(pages, prefix), prefix, after, limit)
+        else:
+            chunks = self._range(selection, way, after, limit)
+        async for chunk in chunks:
             for row in chunk:
                 yield row
+
+    async def _range(
+        self, selection: Selection, way: ListOptions, after: bytes | None, limit: int | None
+    ) -> AsyncIterator[Sequence[Listed]]:
+        """Yield the entries of a range, one segment after another."""
+        last = None  # A common prefix may have keys in both segments.
+        for bounds in selection.segments(after):
+            pages = PageFetcher(self.network, way._replace(bounds=bounds))
+            shards = await self.shards_of(pages, way.prefix)
+            async for rows in Scan(pages, shards, last, limit).chunks():
+                yield rows
+                last = rows[-1].key if rows else last
+                limit = None if limit is None else limit - len(rows)
 
     async def page(
         self,
@@ -507,13 +591,14 @@ class Lists:
         max_age: float | None,
         session: ReadSession | None,
         timeout: float | None,
+        bounds: Bounds = _WHOLE_PREFIX,
     ) -> ListPage:
         """See `Clerk.list_page`."""
         _check_limit(limit)
         if token is not None:
             if after is not None:
                 raise InvalidArgument("pass either token or after, not both")
-            after = _after(token, prefix, values)
+            after = _after(token, prefix, values, bounds)
         most = min(limit, PAGE_ROWS_MAX)
         rows: list[Listed] = []
         size = 0
@@ -526,6 +611,7 @@ class Lists:
             max_age=max_age,
             session=session,
             timeout=timeout,
+            bounds=bounds,
         )
         more = False
         async for row in found:
@@ -534,7 +620,7 @@ class Lists:
                 more = True
                 break
             rows.append(row)
-        return ListPage(tuple(rows), _token(prefix, values, rows[-1].key) if more else None)
+        return ListPage(tuple(rows), _token(prefix, values, bounds, rows[-1].key) if more else None)
 
 
 def _check_prefix(prefix: bytes) -> None:
@@ -547,17 +633,24 @@ def _check_limit(limit: object) -> None:
         raise InvalidArgument(f"limit must be a positive integer, not {limit!r:.40}")
 
 
-def _token(prefix: bytes, values: bool, after: bytes) -> str:
-    packed: bytes = msgpack.packb((_FORMAT, prefix, values, after))
+def _fingerprint(bounds: Bounds) -> list[bytes]:
+    """Return the token fields that identify the bounds. A plain listing has none."""
+    if bounds == _WHOLE_PREFIX:
+        return []
+    return [hashlib.blake2b(msgpack.packb(bounds), digest_size=8).digest()]
+
+
+def _token(prefix: bytes, values: bool, bounds: Bounds, after: bytes) -> str:
+    packed: bytes = msgpack.packb((_FORMAT, prefix, values, after, *_fingerprint(bounds)))
     return seal(packed)
 
 
-def _after(token: str, prefix: bytes, values: bool) -> bytes:
+def _after(token: str, prefix: bytes, values: bool, bounds: Bounds) -> bytes:
     """Return the cursor in a page token. Raise `InvalidArgument` if it is for another listing."""
     fields = unseal(token, "page token")
-    if len(fields) != 4 or fields[0] != _FORMAT or type(fields[3]) is not bytes:
+    if len(fields) not in (4, 5) or fields[0] != _FORMAT or type(fields[3]) is not bytes:
         raise InvalidArgument("this page token has an unsupported format version")
-    if fields[1] != prefix or fields[2] is not values:
+    if fields[1] != prefix or fields[2] is not values or fields[4:] != _fingerprint(bounds):
         raise InvalidArgument(
             "this page token belongs to a different listing; start again without one"
         )

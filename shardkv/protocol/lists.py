@@ -28,6 +28,7 @@ scans at most 4 MiB of rows per request, so that large values do not block the e
 that was skipped for that reason is rejected with REPLY_FULL.
 """
 
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft.types import GroupId
@@ -63,11 +64,19 @@ _PART: Final = 200
 
 
 class Listed(NamedTuple):
-    """A key and its state when its page was read. `value` is None in a keys-only list."""
+    """A key and its state when its page was read. `value` is None in a keys-only list.
+
+    In a listing with a delimiter, an entry may also be a common prefix; see `is_prefix`.
+    """
 
     key: bytes
     version: Version
     value: bytes | None = None
+
+    @property
+    def is_prefix(self) -> bool:
+        """Whether `key` is a common prefix. Such an entry has version 0 and no value."""
+        return self.version == 0
 
     @property
     def is_deletion(self) -> bool:
@@ -117,9 +126,13 @@ class ListReply(NamedTuple):
     rows: tuple[Listed, ...] = ()
 
 
-def encode_list(frame: ListFrame) -> bytes:
+def list_fields(frame: ListFrame) -> tuple[object, ...]:
     *head, starts = frame
-    return pack((FORMAT, *head, [(shard, after, *mark) for shard, after, mark in starts]))
+    return (FORMAT, *head, [(shard, after, *mark) for shard, after, mark in starts])
+
+
+def encode_list(frame: ListFrame) -> bytes:
+    return pack(list_fields(frame))
 
 
 def _start(shard: ShardId, after: bytes | None, epoch: int, index: int) -> ShardCursor:
@@ -127,8 +140,8 @@ def _start(shard: ShardId, after: bytes | None, epoch: int, index: int) -> Shard
     return ShardCursor(shard, after, Mark(epoch, index) if epoch or index else NOTHING)
 
 
-decode_list: Final = message(
-    ListFrame, group_id, whole("config number"), flag("stale"), whole("age", 0, AGE_MS_MAX),
+LIST_FIELDS: Final[tuple[Callable[[Any], Any], ...]] = (
+    group_id, whole("config number"), flag("stale"), whole("age", 0, AGE_MS_MAX),
     raw("prefix", KEY_BYTES_MAX), flag("values"), whole("rows_max", 1), whole("bytes_max", 1),
     each(
         "shards",
@@ -137,16 +150,21 @@ decode_list: Final = message(
         ),
         1, FRAME_OPERATIONS_MAX,
     ),
-    bytes_max=FRAME_OPERATIONS_MAX * (KEY_BYTES_MAX + 64) + 64 * KIB,
 )  # fmt: skip
+LIST_BYTES_MAX: Final = FRAME_OPERATIONS_MAX * (KEY_BYTES_MAX + 64) + 64 * KIB
+decode_list: Final = message(ListFrame, *LIST_FIELDS, bytes_max=LIST_BYTES_MAX)
 
 
-def encode_list_reply(reply: ListReply) -> bytes:
+def reply_fields(reply: ListReply) -> tuple[object, ...]:
     parts = [
         (_PART, *part) if isinstance(part, ShardPage) else wire_refusal(part)
         for part in reply.parts
     ]
-    return pack((FORMAT, reply.status, reply.config_number, reply.applied, parts, reply.rows))
+    return (FORMAT, reply.status, reply.config_number, reply.applied, parts, reply.rows)
+
+
+def encode_list_reply(reply: ListReply) -> bytes:
+    return pack(reply_fields(reply))
 
 
 def _parts(rows: Any) -> Parts:
@@ -180,8 +198,8 @@ listed: Final = array(
     Listed, raw("key", KEY_BYTES_MAX), whole("version"), optional(raw("value", VALUE_BYTES_MAX))
 )
 """The decoder for one row."""
-decode_list_reply: Final = message(
-    ListReply, status_of, whole("config number"), whole("index"), _parts,
+REPLY_FIELDS: Final[tuple[Callable[[Any], Any], ...]] = (
+    status_of, whole("config number"), whole("index"), _parts,
     each("rows", listed, 0, PAGE_ROWS_MAX),
-    rule=_more_follow_some,
 )  # fmt: skip
+decode_list_reply: Final = message(ListReply, *REPLY_FIELDS, rule=_more_follow_some)

@@ -21,8 +21,8 @@ maintains these invariants:
    omits every key that the user may no longer read (`filter_reply`). A write that was already
    admitted stays applied and is acknowledged.
 
-A list or watch is authorized by its prefix. Rows are read only from that prefix, whatever start
-position the request gives (`StoreMachine.spans`).
+A list, count or watch is authorized by its prefix. Rows are read only from that prefix, whatever
+cursor or bounds the request gives (`StoreMachine.spans`).
 """
 
 import asyncio
@@ -74,6 +74,7 @@ from shardkv.protocol.kv import (
 )
 from shardkv.protocol.lists import LIST, decode_list
 from shardkv.protocol.locks import QUEUE, decode_queue
+from shardkv.protocol.ranges import COUNT, LIST_RANGE, decode_range
 from shardkv.protocol.reads import (
     READ,
     ReadFrame,
@@ -355,6 +356,8 @@ def _expect_question(reach: KeyPermissions, method: str, body: bytes) -> None:
     """Raise `NotAllowed` unless the user may access the prefix or key that a request names."""
     if method == LIST:
         require_permission(reach, needs.LIST, _decoded(decode_list, body).prefix)
+    elif method in (LIST_RANGE, COUNT):
+        require_permission(reach, needs.LIST, _decoded(decode_range, body).page.prefix)
     elif method == CHANGE_FEED:
         question = _decoded(decode_feed_request, body)
         require_permission(reach, needs.READ if question.whole else needs.LIST, question.prefix)

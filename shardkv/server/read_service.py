@@ -1,17 +1,23 @@
-"""RPC handlers for follower reads, stale reads and listings, for all groups on a node."""
+"""RPC handlers for follower reads, stale reads, listings and counts, for all groups on a node."""
 
 from collections.abc import Awaitable, Callable
+from typing import TypeVar
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from shardctrler.types import ConfigNumber, View
 from shardkv.protocol.kv import BadFrame, Status
-from shardkv.protocol.lists import LIST, ListReply, decode_list, encode_list_reply
+from shardkv.protocol.lists import LIST, ListFrame, ListReply, decode_list, encode_list_reply
+from shardkv.protocol.ranges import COUNT, LIST_RANGE, CountReply, decode_range, encode_count_reply
 from shardkv.protocol.reads import READ, ReadFrame, ReadReply, decode_read, encode_read_reply
 from shardkv.protocol.views import PAGE, VIEW, Page, decode_page_request, encode_last, encode_page
+from shardkv.server.group import GroupServer
 from shardkv.server.invalid_operations import answer_valid_part
+from shardkv.server.ranges import answer_count, answer_range
 from shardkv.server.reads import ReplicaReads, answer_list
 from shardkv.server.service import INVALID, StoreService
+
+T = TypeVar("T")
 
 
 class ReadService:
@@ -37,6 +43,8 @@ class ReadService:
         transport.serve(PAGE, self.page)
         transport.serve(READ, self.read)
         transport.serve(LIST, self.list_)
+        transport.serve(LIST_RANGE, self.list_range)
+        transport.serve(COUNT, self.count)
 
     async def view(self, _: bytes) -> bytes:
         """Return the latest local configuration as a routing hint, unconfirmed by a quorum."""
@@ -75,23 +83,49 @@ class ReadService:
 
     async def list_(self, body: bytes) -> bytes:
         """Serve a request for a page of keys."""
-        try:
-            frame = decode_list(body)
-        except BadFrame as error:
-            raise Refused(INVALID, str(error)) from None
+        frame = _decoded(decode_list, body)
+
+        async def answer(server: GroupServer) -> bytes:
+            return encode_list_reply(await answer_list(server, frame))
+
+        return await self._scan(frame, answer, encode_list_reply)
+
+    async def list_range(self, body: bytes) -> bytes:
+        """Serve a request for a page of a range."""
+        frame = _decoded(decode_range, body)
+
+        async def answer(server: GroupServer) -> bytes:
+            return encode_list_reply(await answer_range(server, frame))
+
+        return await self._scan(frame.page, answer, encode_list_reply)
+
+    async def count(self, body: bytes) -> bytes:
+        """Serve one step of a count."""
+        frame = _decoded(decode_range, body)
+
+        async def answer(server: GroupServer) -> bytes:
+            return encode_count_reply(await answer_count(server, frame))
+
+        return await self._scan(
+            frame.page, answer, lambda page: encode_count_reply(CountReply(page))
+        )
+
+    async def _scan(
+        self,
+        frame: ListFrame,
+        answer: Callable[[GroupServer], Awaitable[bytes]],
+        reject: Callable[[ListReply], bytes],
+    ) -> bytes:
+        """Run `answer` on the frame's group. `reject` encodes the response if it cannot run."""
         server = self._service.groups.get(frame.gid)
         if server is None:
-            return encode_list_reply(ListReply(Status.NO_SUCH_GROUP))
-
-        async def answer() -> bytes:
-            try:
-                return encode_list_reply(await answer_list(server, frame))
-            except BadFrame as error:
-                raise Refused(INVALID, str(error)) from None
-
-        return await self._counted(
-            len(frame.starts), answer, encode_list_reply(ListReply(Status.BUSY))
-        )
+            return reject(ListReply(Status.NO_SUCH_GROUP))
+        try:
+            return await self._counted(
+                len(frame.starts), lambda: answer(server), reject(ListReply(Status.BUSY))
+            )
+        except BadFrame as error:
+            raise Refused(INVALID, str(error)) from None
 
     async def _counted(
         self, operations: int, answer: Callable[[], Awaitable[bytes]], busy: bytes
@@ -108,3 +142,10 @@ class ReadService:
             return reply
         finally:
             service.operations -= operations
+
+
+def _decoded(decode: Callable[[bytes], T], body: bytes) -> T:
+    try:
+        return decode(body)
+    except BadFrame as error:
+        raise Refused(INVALID, str(error)) from None

@@ -20,10 +20,10 @@ the replica waited for (S1).
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from heapq import heapify, heappop, heapreplace
 from math import ceil, isfinite
-from typing import Final
+from typing import Final, Protocol
 
 from raft.disk.range_heads import Head, Range, heads
 from raft.errors import RaftError
@@ -151,8 +151,28 @@ _REPLY_FULL: Final = Refusal(ReadFailureReason.REPLY_FULL)
 # Listings
 
 
+class Merge(Protocol):
+    """Merges the spans of several shards into one page. See `SmallestKeys`."""
+
+    def more(self, at: int) -> bool | None: ...
+
+    def take(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]: ...
+
+
 async def answer_list(server: GroupServer, frame: ListFrame) -> ListReply:
     """Return the requested page of keys from this replica."""
+    if (rejection := await confirm_list(server, frame)) is not None:
+        return rejection
+    shards = [start.shard for start in frame.starts]
+    found = server.machine.spans(shards, [start.after for start in frame.starts], frame.prefix)
+    return read_page(server, frame, found, SmallestKeys)
+
+
+async def confirm_list(server: GroupServer, frame: ListFrame) -> ListReply | None:
+    """Wait until this replica may read the shards and return None, or return a rejection.
+
+    A result of None is valid only until the caller's next `await`.
+    """
     server.look_for(frame.config_number)
     machine = server.machine
     known = [start for start in frame.starts if start.shard < machine.nshards]
@@ -160,26 +180,27 @@ async def answer_list(server: GroupServer, frame: ListFrame) -> ListReply:
         raise BadFrame(f"shard out of range: this cluster has shards 0 to {machine.nshards - 1}")
     if server.holds:
         await server.holds.wait([start.shard for start in known])
-    reads = ReplicaReads(server)
     marks = [(start.shard, start.mark) for start in known if start.mark.epoch]
-    refusal = await reads.confirm(frame.stale, frame.age_ms_max, marks)
+    refusal = await ReplicaReads(server).confirm(frame.stale, frame.age_ms_max, marks)
+    if refusal is None:
+        return None
     applied = server.replica.applied
-    if refusal is not None:
-        return ListReply(Status.ANSWERED, machine.number, applied, (refusal,) * len(known))
-    parts, rows = _page(server, frame, reads)
-    return ListReply(Status.ANSWERED, machine.number, applied, tuple(parts), rows)
+    return ListReply(Status.ANSWERED, machine.number, applied, (refusal,) * len(known))
 
 
-def _page(
-    server: GroupServer, frame: ListFrame, reads: ReplicaReads
-) -> tuple[Sequence[ShardPage | Answer | Refusal], tuple[Listed, ...]]:
-    """Return the status of each shard and the page's rows, without yielding to the event loop."""
-    machine = server.machine
+def served_spans(
+    server: GroupServer, frame: ListFrame, found: Sequence[Range | Answer]
+) -> tuple[list[ShardPage | Answer | Refusal], list[Range], list[int]]:
+    """Separate the shards that may be read from those that are rejected.
+
+    Returns:
+        A part for each shard, the spans that may be read, and the position of each span among the
+            parts. The part of such a span is REPLY_FULL until the caller replaces it.
+    """
+    machine, reads = server.machine, ReplicaReads(server)
     parts: list[ShardPage | Answer | Refusal] = []
     spans: list[Range] = []
-    places: list[int] = []  # position of each span in `parts`
-    shards = [start.shard for start in frame.starts]
-    found = machine.spans(shards, [start.after for start in frame.starts], frame.prefix)
+    places: list[int] = []
     for (shard, _, mark), span in zip(frame.starts, found, strict=True):
         part: ShardPage | Answer | Refusal = _REPLY_FULL
         # Check ownership first, because a shard that is not served covers no token either.
@@ -191,13 +212,28 @@ def _page(
             places.append(len(parts))
             spans.append(span)
         parts.append(part)
+    return parts, spans, places
+
+
+def read_page(
+    server: GroupServer,
+    frame: ListFrame,
+    found: Sequence[Range | Answer],
+    merge: Callable[[Reader, Sequence[Range], int, int], Merge],
+    *,
+    reverse: bool = False,
+) -> ListReply:
+    """Return a page of the spans in `found`, without yielding to the event loop."""
+    machine = server.machine
+    shards = [start.shard for start in frame.starts]
+    parts, spans, places = served_spans(server, frame, found)
     rows_max, bytes_max = min(frame.rows_max, PAGE_ROWS_MAX), min(frame.bytes_max, PAGE_BYTES_MAX)
     reader = server.replica.store.reader
     while True:
         # The value of a write-locked key is undecided, so the page ends before that key.
-        locked = machine.first_locked([shards[place] for place in places], spans)
+        locked = machine.first_locked([shards[place] for place in places], spans, reverse=reverse)
         end = None if locked is None else locked[0]
-        least = SmallestKeys(reader, _until(spans, end), rows_max, DATA_KEY_BYTES)
+        least = merge(reader, _until(spans, end, reverse), rows_max, DATA_KEY_BYTES)
         rows = least.take(rows_max, bytes_max, frame.values)
         if rows or locked is None:
             break
@@ -210,13 +246,15 @@ def _page(
             if told not in alike:
                 alike[told] = ShardPage(*told)
             parts[place] = alike[told]
-    return parts, rows
+    return ListReply(Status.ANSWERED, machine.number, server.replica.applied, tuple(parts), rows)
 
 
-def _until(spans: Sequence[Range], end: bytes | None) -> Sequence[Range]:
-    """Truncate the spans so that they exclude the keys from `end` on."""
+def _until(spans: Sequence[Range], end: bytes | None, reverse: bool) -> Sequence[Range]:
+    """Truncate the spans so that they exclude `end` and the keys that are listed after it."""
     if end is None:
         return spans
+    if reverse:
+        return [(min(hi, max(lo, lo[:DATA_KEY_BYTES] + end + b"\0")), hi) for lo, hi in spans]
     return [(lo, max(lo, min(hi, lo[:DATA_KEY_BYTES] + end))) for lo, hi in spans]
 
 

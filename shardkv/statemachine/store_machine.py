@@ -738,11 +738,11 @@ class StoreMachine(OwnedShards):
     # Listing
 
     def first_locked(
-        self, shards: Sequence[ShardId], spans: Sequence[Range]
+        self, shards: Sequence[ShardId], spans: Sequence[Range], *, reverse: bool = False
     ) -> tuple[bytes, int] | None:
         """Return the smallest write-locked key in `spans` and the position of its span, or None.
 
-        `spans` has one row range for each of `shards`.
+        `spans` has one row range for each of `shards`. With `reverse`, the largest key is returned.
         """
         found = []
         for at, shard in enumerate(shards):
@@ -751,7 +751,7 @@ class StoreMachine(OwnedShards):
                 lo, hi = spans[at]
                 keys = [key for key in held.unfinished.written if lo <= held.data_prefix + key < hi]
                 found += [(key, at) for key in keys]
-        return min(found, default=None)
+        return max(found, default=None) if reverse else min(found, default=None)
 
     # Two-phase commit: the home shard (coordinator)
 

@@ -25,6 +25,7 @@ from shardkv.client.engine.arguments import octets
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.listing import ListPage
 from shardkv.client.recipes.files import FileInfo, FileReader, Files, FileWriter, Opening
+from shardkv.client.selection import select
 from shardkv.client.watches import Watch
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.protocol.files import IdempotencyRecord
@@ -148,12 +149,16 @@ class AuthorizedClerk:
         return await self.clerk.txn(asked, wanted, session=session, timeout=timeout)
 
     async def list_page(self, prefix: bytes | str = b"", **how: Any) -> ListPage:
-        self.expect(LIST, prefix)
+        self._authorize_range(prefix, how)
         return await self.clerk.list_page(prefix, **how)
 
     def list(self, prefix: bytes | str = b"", **how: Any) -> AsyncIterator[Listed]:
-        self.expect(LIST, prefix)
+        self._authorize_range(prefix, how)
         return self.clerk.list(prefix, **how)
+
+    async def count(self, prefix: bytes | str = b"", **how: Any) -> int:
+        self._authorize_range(prefix, how)
+        return await self.clerk.count(prefix, **how)
 
     def watch(
         self, prefix: bytes | str = b"", *, key: bytes | str | None = None, **how: Any
@@ -171,6 +176,9 @@ class AuthorizedClerk:
     def session(self, token: str | None = None) -> ReadSession:
         """Return a read session. Its token reveals no keys, so it needs no permission."""
         return self.clerk.session(token)
+
+    def _authorize_range(self, prefix: bytes | str, how: Mapping[str, Any]) -> None:
+        self.expect(LIST, select(prefix, how.get("start"), how.get("end")).scope)
 
     def _authorize_all(self, need: RequiredPermission, keys: Iterable[bytes | str]) -> None:
         for key in keys:

@@ -50,6 +50,7 @@ backup.next          OPERATE  DEFERRED
 backup.open          OPERATE  DEFERRED      audited
 backup.settings      OPERATE  ANSWERED
 backup.still         OPERATE  DEFERRED
+count                KEYS     DEFERRED
 ctrl.access          OPERATE  DEFERRED
 ctrl.change          OPERATE  DEFERRED      audited
 ctrl.news            USER     DEFERRED
@@ -63,6 +64,7 @@ kv.2                 KEYS     DEFERRED
 kv.3                 KEYS     DEFERRED
 kv.4                 KEYS     DEFERRED
 list                 KEYS     DEFERRED
+list.range           KEYS     DEFERRED
 news                 KEYS     DEFERRED
 queue                KEYS     DEFERRED
 read                 KEYS     DEFERRED

@@ -1,0 +1,138 @@
+"""Messages of the `list.range` and `count` RPCs, which extend `list` (`lists.py`).
+
+================  ==========================================================================
+request           [the fields of a `list` request, ..., start, end or nil, reverse,
+                  delimiter, depth]
+`list.range`      the response of `list`
+`count`           [the fields of a `list` response, ..., count]
+================  ==========================================================================
+
+These are separate methods, so a node that predates them rejects the call with UNIMPLEMENTED and
+cannot ignore a bound. Bounds only narrow the request's prefix, by which the call is authorized.
+
+`list.range` returns a page of *entries*. An entry is a key or, with a delimiter, a *common prefix*
+that stands for all keys that start with it. A common prefix is a row with version 0, which no key
+has. Entries sort like their keys, so pages merge and resume as in `list`. A cursor is the last
+entry received, and the next page starts beyond all keys of that entry in the listing's direction.
+
+`count` counts the requested shards one after another until it has used its budget. It rejects the
+shards that it did not reach with REPLY_FULL. At most one shard is counted in part: its part says
+that more keys follow, and the response's only row is the last key counted. The response covers
+exactly the keys between each accepted shard's cursor and that key or the end of the range. The
+client advances the cursors only when it adds the count, so no retry counts a key twice.
+"""
+
+from typing import Any, Final, NamedTuple
+
+from shardkv.limits import KEY_BYTES_MAX, KIB
+from shardkv.protocol.fields import flag, optional, raw, whole
+from shardkv.protocol.kv import BadFrame, message, pack
+from shardkv.protocol.lists import (
+    LIST_BYTES_MAX,
+    LIST_FIELDS,
+    REPLY_FIELDS,
+    ListFrame,
+    ListReply,
+    ShardPage,
+    list_fields,
+    reply_fields,
+)
+
+LIST_RANGE: Final = "list.range"
+COUNT: Final = "count"
+BOUND_BYTES_MAX: Final = KEY_BYTES_MAX + 1
+"""Maximum size of `start` and `end`. The extra byte allows `key + b"\\0"` for every key."""
+
+
+def prefix_end(prefix: bytes) -> bytes | None:
+    """Return the smallest byte string above all that start with `prefix`, or None if none is."""
+    kept = prefix.rstrip(b"\xff")
+    return kept[:-1] + bytes([kept[-1] + 1]) if kept else None
+
+
+class Bounds(NamedTuple):
+    """The part of a prefix to read, and how to present it.
+
+    Attributes:
+        start: The inclusive lower bound.
+        end: The exclusive upper bound, or None for no bound.
+        reverse: Whether entries are in descending order.
+        delimiter: The bytes that end a common prefix. If empty, every key is an entry.
+        depth: The offset in a key at which the search for the delimiter starts.
+    """
+
+    start: bytes = b""
+    end: bytes | None = None
+    reverse: bool = False
+    delimiter: bytes = b""
+    depth: int = 0
+
+    @property
+    def is_empty(self) -> bool:
+        return self.end is not None and self.start >= self.end
+
+    def within(self, start: bytes, end: bytes | None) -> "Bounds":
+        """Return the intersection with the range from `start` to `end`."""
+        ends = [bound for bound in (self.end, end) if bound is not None]
+        return self._replace(start=max(self.start, start), end=min(ends, default=None))
+
+    def common_prefix(self, key: bytes) -> bytes | None:
+        """Return the common prefix that stands for `key`, or None if the key is its own entry."""
+        at = key.find(self.delimiter, self.depth) if self.delimiter else -1
+        return None if at < 0 else key[: at + len(self.delimiter)]
+
+    def beyond(self, cursor: bytes | None) -> "Bounds":
+        """Return the bounds of what follows the entry that `cursor` is or belongs to."""
+        if cursor is None:
+            return self
+        common = self.common_prefix(cursor)
+        if self.reverse:
+            return self.within(b"", common or cursor)
+        start = cursor + b"\0" if common is None else prefix_end(common)
+        return self.within(b"", b"") if start is None else self.within(start, None)
+
+
+class RangeFrame(NamedTuple):
+    """A request to one replica for a page of a range, or for one step of a count."""
+
+    page: ListFrame
+    bounds: Bounds
+
+
+class CountReply(NamedTuple):
+    """One step of a count. `page` has the shards' statuses and the cursor."""
+
+    page: ListReply
+    keys: int = 0
+
+
+def encode_range(frame: RangeFrame) -> bytes:
+    return pack((*list_fields(frame.page), *frame.bounds))
+
+
+def _range_frame(*fields: Any) -> RangeFrame:
+    split = len(LIST_FIELDS)
+    return RangeFrame(ListFrame(*fields[:split]), Bounds(*fields[split:]))
+
+
+decode_range: Final = message(
+    _range_frame, *LIST_FIELDS, raw("start", BOUND_BYTES_MAX),
+    optional(raw("end", BOUND_BYTES_MAX)), flag("reverse"), raw("delimiter", KEY_BYTES_MAX),
+    whole("depth", 0, KEY_BYTES_MAX),
+    bytes_max=LIST_BYTES_MAX + 16 * KIB,
+)  # fmt: skip
+
+
+def encode_count_reply(reply: CountReply) -> bytes:
+    return pack((*reply_fields(reply.page), reply.keys))
+
+
+def _count_reply(*fields: Any) -> CountReply:
+    page = ListReply(*fields[:-1])
+    unfinished = sum(isinstance(part, ShardPage) and part.more for part in page.parts)
+    if unfinished > 1 or unfinished != len(page.rows):
+        raise BadFrame("a count may leave one shard unfinished, and must then have one cursor")
+    return CountReply(page, fields[-1])
+
+
+decode_count_reply: Final = message(_count_reply, *REPLY_FIELDS, whole("count"))

@@ -1,0 +1,191 @@
+"""Range listings and counts, served by any replica under the same conditions as `reads.py`.
+
+The messages are defined in `shardkv/protocol/ranges.py`. Each request does a bounded amount of
+work, all within one event loop iteration, so it sees one state of the shards that it covers.
+"""
+
+from collections.abc import Iterator, Sequence
+from heapq import heapify, heappop, heapreplace
+from typing import Final
+
+from raft.disk.range_heads import Range, heads
+from raft.ports import Reader
+from shardkv.protocol.kv import BadFrame, Status
+from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, Listed, ListReply, ShardPage
+from shardkv.protocol.ranges import Bounds, CountReply, RangeFrame
+from shardkv.server.group import GroupServer
+from shardkv.server.reads import (
+    SCAN_BYTES_MAX,
+    Merge,
+    SmallestKeys,
+    confirm_list,
+    read_page,
+    served_spans,
+)
+from shardkv.statemachine.rows import DATA_KEY_BYTES, decode_row, row_version
+from shardkv.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
+from shardkv.types import LOCKED, Answer, Version
+from shardkv.util.ordering import Descending
+
+COUNT_KEYS_MAX: Final = 4096
+"""Maximum number of keys that one request counts."""
+SCAN_ROWS_MAX: Final = 4096
+"""Maximum number of rows that `EntryMerge` reads for one page, after the first of each shard."""
+SEEK_ROWS: Final = 8
+"""The cost of a seek in rows. A common prefix is skipped by a seek after this many of its keys."""
+
+
+async def answer_range(server: GroupServer, frame: RangeFrame) -> ListReply:
+    """Return the requested page of entries from this replica."""
+    if (rejection := await confirm_list(server, frame.page)) is not None:
+        return rejection
+    bounds = frame.bounds
+
+    def merge(reader: Reader, spans: Sequence[Range], rows_max: int, skip: int) -> Merge:
+        if bounds.reverse or bounds.delimiter:
+            return EntryMerge(reader, spans, bounds, skip)
+        return SmallestKeys(reader, spans, rows_max, skip)
+
+    return read_page(server, frame.page, _spans(server, frame), merge, reverse=bounds.reverse)
+
+
+async def answer_count(server: GroupServer, frame: RangeFrame) -> CountReply:
+    """Count keys in the requested shards until the budget of one request is used."""
+    if frame.bounds.reverse or frame.bounds.delimiter:
+        raise BadFrame("a count cannot be reversed or have a delimiter")
+    if (rejection := await confirm_list(server, frame.page)) is not None:
+        return CountReply(rejection)
+    machine, reader = server.machine, server.replica.store.reader
+    parts, spans, places = served_spans(server, frame.page, _spans(server, frame))
+    count, room = 0, SCAN_BYTES_MAX
+    cursor: tuple[Listed, ...] = ()
+    for place, (lo, hi) in zip(places, spans, strict=True):
+        shard = frame.page.starts[place].shard
+        # A transaction may be about to create or delete a locked key, so the count stops before it.
+        locked = machine.first_locked([shard], [(lo, hi)])
+        if locked is not None:
+            hi = lo[:DATA_KEY_BYTES] + locked[0]
+        (head,) = heads(reader, [(lo, hi)], COUNT_KEYS_MAX - count, room, DATA_KEY_BYTES)
+        if locked is not None and not head.rows:
+            parts[place] = LOCKED
+            continue
+        count, room = count + len(head.rows), room - head.size
+        more = locked is not None or not head.ended
+        parts[place] = ShardPage(machine.epoch(shard), more)
+        if more:
+            key, row = head.rows[-1]
+            cursor = (Listed(key, Version(row_version(key, row))),)
+        if more or count >= COUNT_KEYS_MAX or room <= 0:
+            break
+    applied = server.replica.applied
+    return CountReply(
+        ListReply(Status.ANSWERED, machine.number, applied, tuple(parts), cursor), count
+    )
+
+
+def _spans(server: GroupServer, frame: RangeFrame) -> list[Range | Answer]:
+    """Return each shard's row range beyond its cursor, or the shard's rejection."""
+    starts = frame.page.starts
+    shards = [start.shard for start in starts]
+    whole = server.machine.spans(shards, [None] * len(shards), frame.page.prefix)
+    cursors = dict.fromkeys([start.after for start in starts])  # usually one for all shards
+    left = {after: frame.bounds.beyond(after) for after in cursors}
+    return [
+        span if isinstance(span, Answer) else _narrowed(span, left[start.after], DATA_KEY_BYTES)
+        for start, span in zip(starts, whole, strict=True)
+    ]
+
+
+def _narrowed(span: Range, bounds: Bounds, skip: int) -> Range:
+    """Return the part of a span within `bounds`. Permissions rely on it never growing."""
+    lo, hi = span
+    shard = lo[:skip]
+    if bounds.end is not None:
+        hi = min(hi, shard + bounds.end)
+    lo = max(lo, shard + bounds.start)
+    return lo, max(lo, hi)
+
+
+class EntryMerge:
+    """A k-way merge of several spans in either direction that folds keys into common prefixes.
+
+    The cost of a common prefix does not depend on the number of its keys, because the merge seeks
+    past them. Create and use it within one event loop iteration, so that it sees a single state.
+
+    Args:
+        spans: Ranges of row keys, one for each shard.
+        bounds: Provides the direction and the delimiter.
+        skip: The number of bytes that precede the client's key in a row key.
+    """
+
+    def __init__(self, reader: Reader, spans: Sequence[Range], bounds: Bounds, skip: int) -> None:
+        self._reader, self._bounds, self._skip = reader, bounds, skip
+        self._bytes_left = SCAN_BYTES_MAX
+        self._rows_left = SCAN_ROWS_MAX + len(spans)
+        self._entries: list[Iterator[tuple[bytes, bytes | None]]] = []
+        self._ended: set[int] = set()
+        self._heads: list[tuple[bytes, int, bytes | None]] = []  # each span's next entry and row
+        for at, span in enumerate(spans):
+            if self._bytes_left <= 0:
+                break
+            self._entries.append(self._read(span))
+            if (head := self._next(at)) is not None:
+                self._heads.append(head)
+        heapify(self._heads)
+
+    def more(self, at: int) -> bool | None:
+        """Return whether a span may have more entries, or None if it was not read at all."""
+        return at not in self._ended if at < len(self._entries) else None
+
+    def take(self, rows_max: int, bytes_max: int, values: bool) -> tuple[Listed, ...]:
+        """Return the first entries that fit, and at least one if any exists. Call only once."""
+        taken: list[Listed] = []
+        while self._heads:
+            name, at, row = self._heads[0]
+            if not taken or name != taken[-1].key:  # several shards may have a common prefix
+                size = len(row) - VERSION_BYTES if values and row is not None else 0
+                bytes_max -= len(name) + ROW_OVERHEAD_BYTES + size
+                if taken and bytes_max < 0:
+                    break
+                key = bytes(name)
+                value, version = (None, Version(0)) if row is None else decode_row(key, row)
+                taken.append(Listed(key, version, value if values else None))
+            if len(taken) == rows_max or self._bytes_left <= 0 or self._rows_left <= 0:
+                break
+            if (head := self._next(at)) is None:
+                heappop(self._heads)
+            else:
+                heapreplace(self._heads, head)
+        # The generators refer to this object, so without this only the garbage collector would
+        # release their database iterators.
+        self._entries = [iter(())] * len(self._entries)
+        return tuple(taken)
+
+    def _next(self, at: int) -> tuple[bytes, int, bytes | None] | None:
+        for name, row in self._entries[at]:
+            return Descending(name) if self._bounds.reverse else name, at, row
+        self._ended.add(at)
+        return None
+
+    def _read(self, span: Range) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield the entries of one span: a key and its row, or a common prefix and None."""
+        bounds, skip = self._bounds, self._skip
+        while span[0] < span[1]:
+            current, passed = None, 0
+            for row_key, row in self._reader.range(*span, reverse=bounds.reverse):
+                self._rows_left -= 1
+                self._bytes_left -= len(row)
+                common = bounds.common_prefix(row_key[skip:])
+                if common is None:
+                    yield row_key[skip:], row
+                elif common != current:
+                    current, passed = common, 0
+                    yield common, None
+                else:
+                    passed += 1
+                    if passed >= SEEK_ROWS or self._bytes_left <= 0:
+                        break
+            else:
+                return
+            self._rows_left -= SEEK_ROWS
+            span = _narrowed(span, bounds.beyond(current), skip)
