@@ -37,11 +37,11 @@ from shardkv.diagnosis.ask_nodes import fetch_newest_view
 from shardkv.healing.planner import Health
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.protocol.admin import NodeLoad, NodeStatus
+from shardkv.util.text import byte_size
 
 _HEAD_LINES: Final = 4
 _STYLES: Final = {ALIVE: "green", SUSPECT: "yellow", DEAD: "bold red"}
 _SERVED: Final = ("serving", "moving")
-_KIB: Final = 1024.0
 
 
 def render(document: dict[str, Any], *, height: int | None, width: int = 80) -> RenderableType:
@@ -216,8 +216,8 @@ def _move_table(moves: Sequence[dict[str, Any]], rows: int) -> Table:
             str(target or "-"),
             leaving["phase"] if leaving is not None else "-",
             arriving["progress"] if arriving is not None else "",
-            _bytes(left) if rate else "-",
-            f"{_bytes(rate)}/s" if rate else "-",
+            byte_size(left) if rate else "-",
+            f"{byte_size(rate)}/s" if rate else "-",
             f"{left / rate:.1f} s" if rate else "-",
         )
     _say_rest(table, len(moves), rows)
@@ -236,14 +236,6 @@ def _say_rest(table: Table, count: int, rows: int) -> None:
 
 def _count(value: float | None) -> str:
     return "-" if value is None else f"{value:,.0f}"
-
-
-def _bytes(count: float) -> str:
-    for unit in ("B", "KiB", "MiB"):
-        if count < _KIB:
-            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
-        count /= _KIB
-    return f"{count:.1f} GiB"
 
 
 INTERVAL_SECONDS: Final = 1.0

@@ -51,6 +51,15 @@ def named(names: Sequence[str], one: str, many: str) -> str:
     return f"{', '.join(names)} {one if len(names) == 1 else many}"
 
 
+def byte_size(count: float) -> str:
+    """Format a number of bytes with a binary unit, such as `1.5 MiB`."""
+    for unit in ("B", "KiB", "MiB"):
+        if count < 1024:
+            return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
+        count /= 1024
+    return f"{count:.1f} GiB"
+
+
 def unescaped(text: str) -> bytes:
     """Return the bytes that `shown` renders as `text`, assuming that it was not truncated.
 
