@@ -87,6 +87,7 @@ EDGE: Final = (
     "shardkv/backup/restore.py",
     "shardkv/client/calling_thread.py",
     "shardkv/client/discovery.py",
+    "shardkv/client/import_export.py",
     "shardkv/client/loop_thread.py",
     "shardkv/client/engine/tracing.py",
     "shardkv/client/wall_clock.py",
@@ -119,7 +120,7 @@ FORBIDDEN_BUILTINS: Final = frozenset({"eval", "exec", "id", "hash", "print", "i
 FLOORS: Final = (
     ("errors", "types", "limits", "routing", "util"),  # and the other single modules
     ("protocol", "settings"),
-    ("access", "diagnosis"),
+    ("access", "diagnosis", "interchange"),
     ("client", "statemachine"),
     ("datadir", "server"),
     ("admin", "migration"),

@@ -1,18 +1,16 @@
-"""`shardkv import`: load a directory tree or an export file into the store."""
+"""`shardkv import`: load a directory tree, an export, or a CSV or JSON file into the store."""
 
 import asyncio
 import os
 import shlex
-import shutil
 import stat
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final, Protocol, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol
 
 import click
 
@@ -28,13 +26,24 @@ from shardkv.cli.file_transfer import (
 )
 from shardkv.cli.options import single_option
 from shardkv.cli.request import Request, cluster_options, print_json, run
-from shardkv.errors import KeyTooLong, NotAllowed, ShardKVError, ValueTooLong
+from shardkv.errors import InvalidArgument, KeyTooLong, NotAllowed, ShardKVError, ValueTooLong
+from shardkv.interchange.native import (
+    BadExport,
+    ExpiringRow,
+    FilePart,
+    prefixed,
+    read_export,
+    starts_with_header,
+    ttl_of,
+)
+from shardkv.interchange.rows import ImportOptions, MalformedFile, UnknownFormat
+from shardkv.interchange.source import Source, rereadable
+from shardkv.interchange.writers import WRITERS
 from shardkv.limits import MIB, VALUE_BYTES_MAX
 from shardkv.types import Version
 from shardkv.util.text import shown
 
 if TYPE_CHECKING:
-    from shardkv.cli.export_command import FilePart
     from shardkv.client.recipes.files import Files
 
 FILES_IN_FLIGHT_MAX: Final = 128
@@ -46,7 +55,7 @@ LONG_AT_ONCE: Final = 4
 class WritableStore(Protocol):
     """The store operations that an import uses."""
 
-    async def put(self, key: bytes, value: bytes) -> Version: ...
+    async def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> Version: ...
 
 
 @dataclass(slots=True)
@@ -68,13 +77,34 @@ Examples:
   shardkv import /usr/lib/python3.11 --prefix python/
   shardkv import ./users/keys.jsonl
   gunzip -c everything.gz | shardkv import -
+  shardkv import prices.csv --prefix price/
+  shardkv import users.jsonl --key-field id --value-field '*' --prefix user/
 """,
 )
 @click.argument("place", type=click.UNPROCESSED, metavar="DIRECTORY|FILE|-")
 @single_option("--prefix", absent="", type=click.UNPROCESSED, help="Prefix to add to every key.")
+@single_option("--format", type=click.Choice(list(WRITERS)), help="Format of FILE.")
+@single_option("--encoding", metavar="NAME", help="Text encoding, such as windows-1250.")
+@single_option("--separator", metavar="CHAR", help="CSV separator: one character, or `tab`.")
+@click.option("--header/--no-header", default=None, help="Whether the first CSV row is a header.")
+@single_option(
+    "--key-field",
+    "--key-column",
+    metavar="NAME",
+    help="Field, or column name or number, of the key.",
+)
+@single_option(
+    "--value-field",
+    "--value-column",
+    metavar="NAME",
+    help="Field or column of the value, or '*' for the whole row as JSON.",
+)
+@single_option(
+    "--ttl-field", "--ttl-column", metavar="NAME", help="Field or column of the TTL in seconds."
+)
 @cluster_options
-def import_(request: Request, place: str, prefix: str) -> None:
-    """Import a directory tree or an export file.
+def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
+    """Import a directory tree, an export, CSV or JSON.
 
     For a DIRECTORY, store every regular file under its relative path. Files up to 1 MiB become
     values; larger ones become files, which you read with `shardkv files get`. Links to directories
@@ -87,19 +117,31 @@ def import_(request: Request, place: str, prefix: str) -> None:
     For a FILE written by `shardkv export`, or a DIRECTORY that contains only that file, write every
     exported key and value. The keys get new versions. A truncated or modified export is rejected
     before anything is written. Use `-` to read from standard input.
+
+    Any other FILE is CSV, JSON Lines, a JSON array of records, or a JSON object that maps keys to
+    values. The format, encoding, separator and header are detected, and the fields default to
+    `key` and `value`. The whole file is checked first: an invalid row is reported by line number,
+    and nothing is written.
     """
     from shardkv.cli.failures import refused, usage_error
 
     source = Path("/dev/stdin") if place == "-" else _written_by_export(Path(place))
     if place != "-" and not source.exists():
         raise usage_error(f"{shown(place)}: no such directory or export file")
+    options = ImportOptions(**layout)
     if place != "-" and source.is_dir():
+        if options != ImportOptions():
+            raise usage_error(f"{shown(place)} is a directory, which accepts only --prefix")
         what = "files"
         tally = run(_import(request, source, os.fsencode(prefix)), write=True)
     else:
         what = "keys"
-        with _opened(0 if place == "-" else source) as file:
-            tally = run(_import_export(request, source, file, os.fsencode(prefix)), write=True)
+        with rereadable(0 if place == "-" else source) as file:
+            if starts_with_header(file, options):
+                work = _import_export(request, source, file, os.fsencode(prefix))
+            else:
+                work = _import_rows(request, _validated(source, file, os.fsencode(prefix), options))
+            tally = run(work, write=True)
     if request.as_json:
         print_json(
             {
@@ -146,19 +188,12 @@ async def _import(request: Request, directory: Path, prefix: bytes) -> ImportPro
 async def _import_export(
     request: Request, source: Path, file: BinaryIO, prefix: bytes
 ) -> ImportProgress:
-    from shardkv.cli.export_command import BadExport, NotAnExport, read_export
     from shardkv.cli.failures import refused
 
     try:
         total = await asyncio.to_thread(
             lambda: sum(not getattr(row, "at", 0) for row in read_export(file))
         )
-    except NotAnExport as error:
-        name = shlex.quote(str(source))
-        raise refused(
-            f"{shown(str(source))} is not a `shardkv export` file: {error}; nothing was "
-            f"written. To store the file itself, run: shardkv put KEY - < {name}"
-        ) from None
     except BadExport as error:
         raise refused(f"{shown(str(source))}: {error}; nothing was written") from None
     async with request.store(writes=True) as store:
@@ -166,21 +201,47 @@ async def _import_export(
             return await put_rows(store, read_export(file), prefix, advance, store.files)
 
 
-@contextmanager
-def _opened(source: Path | int) -> Iterator[BinaryIO]:
-    """Open a file so that it can be read twice. Piped input is spooled to a temporary file."""
-    with open(source, "rb", closefd=source != 0) as file:
-        if file.seekable() and file.tell() == 0:
-            yield file
-            return
-        with tempfile.TemporaryFile() as kept:
-            shutil.copyfileobj(file, kept)
-            yield cast(BinaryIO, kept)
+def _validated(source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions) -> Source:
+    """Check a whole CSV or JSON file, and print the assumptions that were needed to read it."""
+    from shardkv.cli.failures import Exit, Failure, usage_error
+
+    name = shown(str(source))
+    assumptions: list[str] = []
+    try:
+        rows = Source(file, source.name, prefix, options, assumptions.append)
+    except MalformedFile as error:
+        message = f"{name}: {error}; nothing was written"
+        if isinstance(error, UnknownFormat):
+            message += (
+                f". To store the file itself, run: shardkv put KEY - < {shlex.quote(str(source))}"
+            )
+        raise Failure(Exit.REFUSED, message, MalformedFile.__name__) from None
+    except InvalidArgument as error:
+        raise usage_error(str(error)) from None
+    for assumption in assumptions:
+        click.echo(f"shardkv import: warning: {assumption}", err=True)
+    return rows
+
+
+async def _import_rows(request: Request, source: Source) -> ImportProgress:
+    from shardkv.client.import_export import Importer
+
+    async with request.store(writes=True) as store:
+        started = time.monotonic()
+        with progress(source.rows) as advance:
+            importer = Importer(store, advance)
+            try:
+                with _reporting(lambda: f"{importer.progress()}. A write failed"):
+                    await importer.write(source)
+            except asyncio.CancelledError:
+                click.echo(f"shardkv import: {importer.progress()}", err=True)
+                raise
+    return ImportProgress(importer.rows, importer.size, seconds=time.monotonic() - started)
 
 
 async def put_rows(
     store: WritableStore,
-    rows: Iterator["tuple[bytes, bytes] | FilePart"],
+    rows: Iterator[tuple[bytes, bytes] | ExpiringRow | FilePart],
     prefix: bytes = b"",
     advance: Callable[[int], None] = lambda _: None,
     files: "Files | None" = None,
@@ -190,9 +251,6 @@ async def put_rows(
     Args:
         files: The destination for rows that are file parts.
     """
-    from shardkv.cli.export_command import FilePart
-    from shardkv.cli.siblings import prefixed
-
     tally = ImportProgress()
     room = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
     started = time.monotonic()
@@ -222,10 +280,10 @@ async def put_rows(
                     continue
             if row is None:
                 return
-            key, value = row
+            key, value = row[:2]
             try:
                 async with room.for_bytes(len(value)):
-                    await store.put(prefixed(prefix, key), value)
+                    await store.put(prefixed(prefix, key), value, ttl=ttl_of(row))
             except KeyTooLong as error:  # The prefix made the key too long.
                 tally.skipped.append(skipped_for(key, error))
             else:
@@ -239,8 +297,17 @@ async def put_rows(
     return tally
 
 
+def _counted(tally: ImportProgress) -> AbstractContextManager[None]:
+    return _reporting(
+        lambda: (
+            f"{tally.files} keys were written, and possibly a few more that were in flight, "
+            "before a write failed"
+        )
+    )
+
+
 @contextmanager
-def _counted(tally: ImportProgress) -> Iterator[None]:
+def _reporting(written: Callable[[], str]) -> Iterator[None]:
     """Add the import's progress to any error from the store.
 
     Raises:
@@ -252,10 +319,7 @@ def _counted(tally: ImportProgress) -> Iterator[None]:
         yield
     except ShardKVError as error:
         failure = report_for(error)
-        message = (
-            f"import incomplete: {tally.files} keys were written, and possibly a few more that "
-            f"were in flight, before a write failed: {failure.message}"
-        )
+        message = f"import incomplete: {written()}: {failure.message}"
         if isinstance(error, NotAllowed):  # Retrying would not help.
             raise Failure(failure.status, message, failure.code) from error
         raise Failure(Exit.UNKNOWN, message, failure.code, "run the command again") from error

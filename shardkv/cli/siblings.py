@@ -12,7 +12,7 @@ from shardkv.cli.options import ReadOptions
 from shardkv.cli.request import Request
 from shardkv.errors import NotAllowed
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
+from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.lists import Listed
 from shardkv.util.text import quoted
 
@@ -63,13 +63,6 @@ async def warn_of_unlisted(store: "Clerk", prefix: bytes, how: ReadOptions) -> N
     if count:
         siblings = "1 sibling" if count == 1 else f"{count:,} siblings"
         click.echo(f"shardkv list: {siblings} of these keys not listed; add --all", err=True)
-
-
-def prefixed(prefix: bytes, key: bytes) -> bytes:
-    """Prepend a prefix to a key. A sibling becomes a sibling of the prefixed key."""
-    original = original_of(key) if prefix else None
-    place = None if original is None else sibling_prefix(prefix + original)
-    return prefix + key if place is None else place + key.rpartition(b"/")[2]
 
 
 async def _takes_hinted_writes(request: Request, prefix: bytes) -> bool:

@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import gzip
 import json
 import os
 from pathlib import Path
@@ -11,20 +10,13 @@ import pytest
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.cli.export_command import (
-    NAME,
-    PARTIAL,
-    BadExport,
-    ExportRow,
-    ExportWriter,
-    _NewFile,
-    read_export,
-)
+from shardkv.cli.export_command import NAME, PARTIAL, ExportWriter, _NewFile
 from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.file_transfer import walk
 from shardkv.cli.import_command import _written_by_export, put_rows
 from shardkv.cli.main import run
 from shardkv.errors import DiskFull
+from shardkv.interchange.native import BadExport, ExportRow, read_export
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.lists import Listed
 from shardkv.types import Version
@@ -72,7 +64,7 @@ def test_an_import_puts_what_the_export_held(tmp_path: Path) -> None:
     stored: dict[bytes, bytes] = {}
 
     class Store:
-        async def put(self, key: bytes, value: bytes) -> Version:
+        async def put(self, key: bytes, value: bytes, ttl: None) -> Version:
             stored[key] = value
             return Version(1)
 
@@ -129,7 +121,7 @@ def test_an_import_that_stops_half_way_says_how_far_it_was() -> None:
     class Full:
         left = 300
 
-        async def put(self, key: bytes, value: bytes) -> Version:
+        async def put(self, key: bytes, value: bytes, ttl: None) -> Version:
             await asyncio.sleep(0)
             if not self.left:
                 raise DiskFull(ShardId(1), GroupId(1))
@@ -178,22 +170,10 @@ def test_an_export_that_was_saved_again_is_the_same(tmp_path: Path) -> None:
         assert _written_by_export(file.parent) == file, what
 
 
-@pytest.mark.parametrize(
-    ("data", "cause"),
-    [
-        (b"key,value\na,1\n", "looks like CSV"),
-        ("key\tvalue\r\n".encode("utf-16"), "looks like CSV or TSV"),
-        (b'{"key":"a","value":"1"}\n', "lacks the header line"),
-        (b'[{"key":"a"}]', "JSON array"),
-        (b'{\n  "shardkv": "export"\n}', "indented JSON"),
-        (gzip.compress(b"{}", mtime=0), "gunzip"),
-        (b'{"shardkv":"export","format":1}\n{"key":"\xe4"}', "line 2 is not UTF-8"),
-    ],
-)
-def test_the_refusal_of_another_format_names_it(tmp_path: Path, data: bytes, cause: str) -> None:
-    (tmp_path / "file").write_bytes(data)
+def test_an_export_that_is_not_utf8_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(b'{"shardkv":"export","format":1}\n{"key":"\xe4"}')
 
-    with pytest.raises(BadExport, match=cause):
+    with pytest.raises(BadExport, match="line 2 is not UTF-8"):
         read(tmp_path / "file")
 
 

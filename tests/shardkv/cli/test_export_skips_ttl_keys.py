@@ -1,7 +1,7 @@
-"""Tests that exports omit keys with a TTL, which would never expire after an import."""
+"""Tests that exports find the keys with a TTL, so that an import never makes them permanent."""
 
 import asyncio
-from pathlib import Path
+from collections.abc import AsyncIterator
 
 import pytest
 
@@ -9,25 +9,41 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardkv import aio
-from shardkv.cli.export_command import _pages
-from shardkv.client.keys_with_ttl import keys_with_ttl
+from shardkv.client.import_export import with_ttls
 from shardkv.protocol.kv import KV_3
+from shardkv.protocol.lists import Listed
 from simulator.cluster import SimCluster
 
 
 @pytest.mark.slow
-def test_keys_with_a_ttl_are_told_from_the_others(tmp_path: Path) -> None:
+def test_keys_with_a_ttl_are_told_from_the_others() -> None:
     async def main() -> None:
-        async with aio.open(tmp_path / "store") as kv:
-            for number in range(1200):
-                await kv.put(f"{number:04}", "v", ttl=60 if number % 100 == 7 else None)
-            found: list[bytes] = []
-            pages = 0
-            async for rows in _pages(kv.list("", values=True)):
-                found += sorted(await keys_with_ttl(kv, [row.key for row in rows]))
-                pages += 1
+        async with aio.open(":memory:") as kv:
+            await kv.put_many({f"{number:04}": "v" for number in range(1200)})
+            for number in range(7, 1200, 100):
+                await kv.expire(f"{number:04}", 60)
+            rows = [row async for row in with_ttls(kv, kv.list("", values=True))]
+            found = [row.key for row, ttl in rows if ttl is not None]
             assert found == [b"%04d" % number for number in range(7, 1200, 100)]
-            assert pages == 2
+            assert len(rows) == 1200
+
+    asyncio.run(main())
+
+
+def test_a_key_that_changes_after_it_was_listed_is_not_exported_as_permanent() -> None:
+    async def main() -> None:
+        async with aio.open(":memory:") as kv:
+            await kv.put("gone", "old", ttl=60)
+            await kv.put("rewritten", "old", ttl=60)
+
+            async def listed() -> AsyncIterator[Listed]:
+                async for row in kv.list("", values=True):
+                    yield row
+                await kv.delete("gone")
+                await kv.put("rewritten", "new")
+
+            rows = [(row.key, row.value, ttl) async for row, ttl in with_ttls(kv, listed())]
+            assert rows == [(b"rewritten", b"new", None)]
 
     asyncio.run(main())
 
@@ -48,7 +64,8 @@ def test_a_cluster_that_is_too_old_has_no_such_keys() -> None:
         for key in keys:
             await clerk.put(key, "v")
 
-        assert await keys_with_ttl(clerk, keys) == frozenset()
+        rows = with_ttls(clerk, clerk.list("", values=True))
+        assert {row.key: ttl async for row, ttl in rows} == dict.fromkeys(keys)
         assert await clerk.remaining(b"1") is None
 
     run(main(), seed="old")

@@ -6,15 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.cli.export_command import (
-    NAME,
-    BadExport,
-    ExportWriter,
-    FilePart,
-    _add_file,
-    read_export,
-)
+from shardkv.cli.export_command import NAME, ExportWriter, _add_file
 from shardkv.cli.import_command import put_files, put_rows
+from shardkv.interchange.native import BadExport, FilePart, read_export
 from shardkv.node.embedded import open_store
 from shardkv.protocol.lists import Listed
 from shardkv.types import Version

@@ -1,0 +1,146 @@
+"""Read JSON Lines, a JSON array of records, or one JSON object that maps keys to values.
+
+A string is stored as UTF-8. Any other value is stored as its JSON text, without whitespace.
+"""
+
+import base64
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import BinaryIO, Final
+
+from shardkv.interchange.encoding import text_of
+from shardkv.interchange.json_scanner import Scanner, Value
+from shardkv.interchange.rows import (
+    RECORD_CHARACTERS_MAX,
+    WHOLE_RECORD,
+    ImportOptions,
+    MalformedFile,
+    Record,
+    Warn,
+    listed,
+    parse_ttl,
+    utf8,
+)
+from shardkv.util.text import quoted
+
+FIELDS_MAX: Final = 10_000
+_KEY_FIELDS: Final = frozenset({"key", "key_base64"})
+_VALUE_FIELDS: Final = frozenset({"value", "value_base64"})
+_EXPORTED_FIELDS: Final = _KEY_FIELDS | _VALUE_FIELDS | {"ttl", "version"}
+
+
+def first_object(file: BinaryIO, encoding: str) -> tuple[bool, bool]:
+    """Return whether another object follows the first, and whether that is a one-line record."""
+    with text_of(file, encoding) as text:
+        scanner = Scanner(text)
+        if scanner.peek() != "{":
+            return False, False
+        start, members = scanner.line, scanner.members()
+        known = [n.text for _, n, _ in islice(members, FIELDS_MAX) if n.text in _EXPORTED_FIELDS]
+        if next(members, None) is not None:
+            return False, False
+        is_record = not _KEY_FIELDS.isdisjoint(known) and not _VALUE_FIELDS.isdisjoint(known)
+        is_record = is_record and scanner.line == start
+        return scanner.peek() == "{", is_record
+
+
+class JsonReader:
+    """The rows of a JSON or JSON Lines file. Each iteration reads the file from its beginning.
+
+    Raises:
+        MalformedFile: During iteration, the JSON or one of its records is invalid.
+    """
+
+    def __init__(
+        self, file: BinaryIO, encoding: str, options: ImportOptions, warn: Warn, *, lines: bool
+    ) -> None:
+        self._file, self._encoding, self._options, self._warn = file, encoding, options, warn
+        self._is_lines = lines
+        self._has_warned = False
+
+    def __iter__(self) -> Iterator[Record]:
+        with text_of(self._file, self._encoding) as text:
+            scanner = Scanner(text)
+            if scanner.peek() == "[":
+                for _ in scanner.elements():
+                    yield self._record(scanner)
+            elif self._is_lines:
+                while scanner.peek():
+                    yield self._record(scanner)
+            elif self._options.selects_fields:
+                raise MalformedFile(
+                    "fields can be selected only in JSON Lines or an array of records, but this "
+                    "file is a single object; remove the field options or pass --format jsonl"
+                )
+            else:
+                for line, name, value in scanner.members():
+                    yield Record(line, utf8(name.text, line), utf8(value.text, line))
+            if scanner.peek():
+                raise MalformedFile("unexpected text after the end of the JSON", scanner.line)
+
+    def _record(self, scanner: Scanner) -> Record:
+        options, line = self._options, scanner.line
+        fields = _fields(scanner)
+        key = _content(fields, options.key_field, "key", line)
+        if options.value_field == WHOLE_RECORD:
+            members = (f"{name.source}:{value.compact}" for name, value in fields.values())
+            value = utf8("{" + ",".join(members) + "}", line)
+        else:
+            value = _content(fields, options.value_field, "value", line)
+        # In records of other data, such as DNS records, `ttl` must not make the keys expire.
+        is_export = fields.keys() <= _EXPORTED_FIELDS and options.value_field != WHOLE_RECORD
+        ttl_field = options.ttl_field or ("ttl" if is_export else None)
+        if not (is_export or self._has_warned) and options.value_field is None:
+            used = {options.key_field, ttl_field, *_KEY_FIELDS, *_VALUE_FIELDS}
+            if unused := [name for name in fields if name not in used]:
+                self._has_warned = True
+                self._warn(f"these fields were ignored, first on line {line}: {listed(unused)}")
+        ttl = None
+        if ttl_field is not None and ttl_field in fields:
+            seconds = fields[ttl_field][1]
+            ttl = None if seconds.source == "null" else parse_ttl(seconds.text, line)
+        return Record(line, key, value, ttl)
+
+
+def _fields(scanner: Scanner) -> dict[str, tuple[Value, Value]]:
+    """Consume a record, and return the name and value of each field by name."""
+    line, size = scanner.line, 0
+    if scanner.peek() != "{":
+        raise MalformedFile('expected a JSON object such as {"key": "a", "value": "1"}', line)
+    fields: dict[str, tuple[Value, Value]] = {}
+    for _, name, value in scanner.members():
+        if name.text in fields:
+            raise MalformedFile(f"the field {quoted(name.text)} appears twice", line)
+        fields[name.text] = name, value
+        size += len(name.source) + len(value.source)
+        if size > RECORD_CHARACTERS_MAX or len(fields) > FIELDS_MAX:
+            raise MalformedFile(f"a record is limited to 8 MiB and {FIELDS_MAX} fields", line)
+    return fields
+
+
+def _content(
+    fields: Mapping[str, tuple[Value, Value]], chosen: str | None, role: str, line: int
+) -> bytes:
+    """Return the key or the value of a record, as `role` says."""
+    name = role if chosen is None else chosen
+    coded = f"{name}_base64"
+    if name in fields and coded in fields:
+        raise MalformedFile(f"the record has both {quoted(name)} and {quoted(coded)}", line)
+    if name in fields:
+        value = fields[name][1]
+        if role == "key" and value.string is None and value.source[0] not in "-0123456789":
+            raise MalformedFile(f"the key {quoted(value.text)} must be a string or a number", line)
+        return utf8(value.text, line)
+    if coded not in fields:
+        whole = " ('*' stores the whole record)" if role == "value" else ""
+        raise MalformedFile(
+            f"the record has no field {quoted(name)}, only {listed(fields) or 'an empty object'}; "
+            f"select the {role} with --{role}-field{whole}",
+            line,
+        )
+    try:
+        if (string := fields[coded][1].string) is None:
+            raise ValueError("not a string")
+        return base64.b64decode(string, validate=True)
+    except ValueError:
+        raise MalformedFile(f"the field {quoted(coded)} is not valid base64", line) from None

@@ -1,0 +1,115 @@
+"""The rows, options, results and errors that all file formats share."""
+
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final, NamedTuple
+
+from shardkv.errors import InvalidArgument
+from shardkv.limits import MIB, TTL_SECONDS_MAX, TTL_SECONDS_MIN
+from shardkv.util.text import quoted
+
+RECORD_CHARACTERS_MAX: Final = 8 * MIB
+"""Maximum record length: enough for a 1 MiB value with every byte escaped as `\\u0000`."""
+WHOLE_RECORD: Final = "*"
+"""The value field that stands for the whole record, as a JSON object."""
+_SECONDS: Final = re.compile(r"[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
+_NAMES_SHOWN_MAX: Final = 12
+
+Warn = Callable[[str], None]
+"""Reports an assumption about a file that the user should check."""
+
+
+class MalformedFile(InvalidArgument):
+    """A file cannot be imported, because it is invalid or ambiguous. Nothing was written.
+
+    Attributes:
+        line: The number of the line on which the invalid row starts, counted from 1, or None if
+            the error concerns the whole file.
+    """
+
+    def __init__(self, reason: str, line: int | None = None) -> None:
+        super().__init__(reason if line is None else f"line {line}: {reason}")
+        self.line = line
+
+
+class UnknownFormat(MalformedFile):
+    """The file is not in any format that can be imported."""
+
+
+class ImportResult(NamedTuple):
+    """The result of `import_file`."""
+
+    rows: int
+    """The number of rows that were imported. A key that appears twice counts twice."""
+    size: int
+    """The total size of their values in bytes."""
+
+
+class ExportResult(NamedTuple):
+    """The result of `export_file`."""
+
+    rows: int
+    """The number of keys that were exported."""
+    size: int
+    """The size of the export in bytes."""
+    skipped_ttl: int
+    """The number of keys with a TTL that were left out because `keep_ttl` was false."""
+    skipped_files: int
+    """The number of stored files (see `Store.files`) that were left out."""
+
+
+class Record(NamedTuple):
+    """A key that was read from a file."""
+
+    line: int
+    key: bytes
+    value: bytes
+    ttl: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ImportOptions:
+    """How to read a file. None means that the reader decides. See `Clerk.import_file`."""
+
+    format: str | None = None
+    encoding: str | None = None
+    separator: str | None = None
+    header: bool | None = None
+    key_field: str | None = None
+    value_field: str | None = None
+    ttl_field: str | None = None
+
+    @property
+    def selects_fields(self) -> bool:
+        return (self.key_field, self.value_field, self.ttl_field) != (None, None, None)
+
+
+def parse_ttl(text: str, line: int) -> float | None:
+    """Parse a TTL in seconds. An empty field means that the key does not expire."""
+    if not (text := text.strip()):
+        return None
+    if _SECONDS.fullmatch(text) and TTL_SECONDS_MIN <= float(text) <= TTL_SECONDS_MAX:
+        return float(text)
+    raise MalformedFile(
+        f"the TTL {quoted(text)} must be empty or a number of seconds from {TTL_SECONDS_MIN} to "
+        f"{TTL_SECONDS_MAX:.0f}",
+        line,
+    )
+
+
+def utf8(text: str, line: int) -> bytes:
+    """Encode a key or value."""
+    try:
+        return text.encode()
+    except UnicodeEncodeError:
+        raise MalformedFile(
+            "a string contains an unpaired surrogate, which UTF-8 cannot encode", line
+        ) from None
+
+
+def listed(names: Iterable[str]) -> str:
+    """Format field names for a message."""
+    some = [quoted(name) for name in islice(names, _NAMES_SHOWN_MAX + 1)]
+    return ", ".join(some[:_NAMES_SHOWN_MAX]) + (", ..." if len(some) > _NAMES_SHOWN_MAX else "")

@@ -1,0 +1,106 @@
+"""Encode keys as CSV, JSON Lines or one JSON object. Importing the result restores them exactly."""
+
+import base64
+import csv
+import io
+import json
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Final
+
+from shardkv.errors import InvalidArgument
+from shardkv.interchange import csv_escapes
+from shardkv.util.text import quoted
+from shardkv.util.text_files import BOM
+
+FORMAT_OF_SUFFIX: Final = {".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json"}
+
+
+class Writer(ABC):
+    """The encoder of one export. The file is `begin()`, each `row()` and `end()`, concatenated."""
+
+    def begin(self) -> bytes:
+        return b""
+
+    @abstractmethod
+    def row(self, key: bytes, value: bytes, ttl: float | None) -> bytes:
+        """Encode a key, or raise `InvalidArgument` if the format cannot represent it."""
+
+    def end(self) -> bytes:
+        return b""
+
+
+class CsvWriter(Writer):
+    """RFC 4180 in UTF-8. Without the byte order mark, Excel would assume a legacy code page."""
+
+    def begin(self) -> bytes:
+        return BOM.encode() + _csv_line(csv_escapes.COLUMNS)
+
+    def row(self, key: bytes, value: bytes, ttl: float | None) -> bytes:
+        cells = {"key": csv_escapes.escape(key), "value": csv_escapes.escape(value)}
+        escaped = " ".join(name for name, (_, is_escaped) in cells.items() if is_escaped)
+        return _csv_line([cells["key"][0], cells["value"][0], "" if ttl is None else ttl, escaped])
+
+
+class JsonLinesWriter(Writer):
+    def row(self, key: bytes, value: bytes, ttl: float | None) -> bytes:
+        fields = text_fields("key", key) | text_fields("value", value)
+        record = fields if ttl is None else {**fields, "ttl": ttl}
+        return json.dumps(record, separators=(",", ":")).encode() + b"\n"
+
+
+class JsonObjectWriter(Writer):
+    """One object that maps keys to strings. It has no place for TTLs or binary data."""
+
+    def __init__(self) -> None:
+        self._comma = ""
+
+    def begin(self) -> bytes:
+        return b"{"
+
+    def row(self, key: bytes, value: bytes, ttl: float | None) -> bytes:
+        if ttl is not None:
+            raise InvalidArgument(
+                f"key {quoted(key)} has a TTL, which a JSON object cannot hold; use the jsonl or "
+                "csv format, or skip such keys with --no-keep-ttl"
+            )
+        try:
+            member = f"{self._comma}\n  {json.dumps(key.decode())}: {json.dumps(value.decode())}"
+        except UnicodeDecodeError:
+            raise InvalidArgument(
+                f"key {quoted(key)} or its value is not UTF-8, which a JSON object cannot hold; "
+                "use the jsonl or csv format"
+            ) from None
+        self._comma = ","
+        return member.encode()
+
+    def end(self) -> bytes:
+        return b"\n}\n"
+
+
+WRITERS: Final[dict[str, type[Writer]]] = {
+    "csv": CsvWriter,
+    "jsonl": JsonLinesWriter,
+    "json": JsonObjectWriter,
+}
+
+
+def check_format(name: str) -> str:
+    """Return the name of a format, or raise `InvalidArgument` if it is unknown."""
+    if name not in WRITERS:
+        raise InvalidArgument(f"format must be csv, jsonl or json, not {quoted(str(name))}")
+    return name
+
+
+def text_fields(name: str, data: bytes) -> dict[str, str]:
+    """Return a JSON field for bytes: `name` if they are valid UTF-8, else `name_base64`."""
+    try:
+        return {name: data.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": base64.b64encode(data).decode()}
+
+
+def _csv_line(cells: Sequence[object]) -> bytes:
+    line = io.StringIO()
+    csv.writer(line).writerow(cells)
+    return line.getvalue().encode()

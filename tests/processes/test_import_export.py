@@ -1,0 +1,46 @@
+"""Tests for importing and exporting CSV, JSON and TTLs through the CLI, on real processes."""
+
+from pathlib import Path
+
+import pytest
+
+import shardkv
+from tests.support.processes import Cluster
+
+
+@pytest.mark.parametrize("options", [("--format", "csv"), ("--format", "jsonl"), ("--keep-ttl",)])
+def test_keys_and_ttls_survive_an_export(cluster: Cluster, options: tuple[str, ...]) -> None:
+    prefix = f"exported-{options[-1]}/".encode()
+    values = {prefix + b"formula": b"=1+1", prefix + b"\xff": b"\0\xfe", prefix + b"'": b'"a\r\n'}
+    with shardkv.connect(cluster.endpoints) as kv:
+        kv.put_many(values)
+        kv.expire(prefix + b"formula", 3600)
+
+        exported = cluster.cli("export", prefix, "-", *options)
+        imported = cluster.cli("import", "-", "--prefix", "again/", stdin=exported.out)
+
+        assert (imported.status, imported.err) == (0, "")
+        rows = kv.list(b"again/" + prefix, values=True)
+        assert {row.key.removeprefix(b"again/"): row.value for row in rows} == values
+        assert 0 < (kv.remaining(b"again/" + prefix + b"formula") or 0) <= 3600
+        assert kv.remaining(b"again/" + prefix + b"'") is None
+    assert "skipped 1 keys that have a TTL" in cluster.cli("export", prefix, "-").err
+
+
+def test_a_spreadsheet_is_imported_whole_or_not_at_all(cluster: Cluster, tmp_path: Path) -> None:
+    sheet = tmp_path / "people.csv"
+    text = "Nr;Name;Ort\r\n1;Müller;Köln\r\n"
+    words = ("import", str(sheet), "--key-field", "Nr", "--value-field", "Ort", "--prefix", "ort/")
+
+    sheet.write_bytes(f"{text}2;Weiß\r\n".encode("cp1252"))
+    refused = cluster.cli(*words)
+    assert refused.status == 1
+    assert "line 3" in refused.err and "nothing was written" in refused.err
+    assert cluster.cli("list", "ort/").out == b""
+
+    sheet.write_bytes(text.encode("cp1252"))
+    assert "Windows-1252" in cluster.cli(*words).err
+    assert cluster.cli("get", "ort/1").out == "Köln".encode()
+
+    fenced = cluster.cli(*words, SHARDKV_LOCK="7:{gone}/lock/0")
+    assert "no longer held" in fenced.err and "first 0 rows were written" in fenced.err
