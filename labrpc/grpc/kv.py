@@ -94,6 +94,10 @@ class KvHandler(Protocol):
 
     async def list(self, request: kv.ListRequest, timeout: float) -> kv.ListReply: ...
 
+    async def list_range(self, request: kv.ListRangeRequest, timeout: float) -> kv.ListReply: ...
+
+    async def count(self, request: kv.CountRequest, timeout: float) -> kv.CountReply: ...
+
     def watch(self, request: kv.WatchRequest) -> AsyncIterator[kv.WatchReply]:
         """Stream change events until the client disconnects. There is no timeout."""
         ...
@@ -234,6 +238,10 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
             "Add": method("Add", kv.AddRequest.FromString, lambda h: h.add),
             "Snapshot": method("Snapshot", kv.SnapshotRequest.FromString, lambda h: h.snapshot),
             "List": method("List", kv.ListRequest.FromString, lambda h: h.list),
+            "ListRange": method(
+                "ListRange", kv.ListRangeRequest.FromString, lambda h: h.list_range
+            ),
+            "Count": method("Count", kv.CountRequest.FromString, lambda h: h.count),
             "Watch": stream("Watch", kv.WatchRequest.FromString, lambda h: h.watch),
             "Expire": method("Expire", kv.ExpireRequest.FromString, lambda h: h.expire),
             "Persist": method("Persist", kv.PersistRequest.FromString, lambda h: h.persist),

@@ -250,6 +250,58 @@ class ListRequest(_message.Message):
     session: str
     def __init__(self, prefix: _Optional[bytes] = ..., after: _Optional[bytes] = ..., page_token: _Optional[str] = ..., limit: _Optional[int] = ..., values: bool = ..., consistency: _Optional[_Union[Consistency, str]] = ..., max_age_seconds: _Optional[float] = ..., session: _Optional[str] = ...) -> None: ...
 
+class ListRangeRequest(_message.Message):
+    __slots__ = ("prefix", "after", "page_token", "limit", "values", "consistency", "max_age_seconds", "session", "start", "end", "reverse", "delimiter")
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    MAX_AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    REVERSE_FIELD_NUMBER: _ClassVar[int]
+    DELIMITER_FIELD_NUMBER: _ClassVar[int]
+    prefix: bytes
+    after: bytes
+    page_token: str
+    limit: int
+    values: bool
+    consistency: Consistency
+    max_age_seconds: float
+    session: str
+    start: bytes
+    end: bytes
+    reverse: bool
+    delimiter: bytes
+    def __init__(self, prefix: _Optional[bytes] = ..., after: _Optional[bytes] = ..., page_token: _Optional[str] = ..., limit: _Optional[int] = ..., values: bool = ..., consistency: _Optional[_Union[Consistency, str]] = ..., max_age_seconds: _Optional[float] = ..., session: _Optional[str] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., reverse: bool = ..., delimiter: _Optional[bytes] = ...) -> None: ...
+
+class CountRequest(_message.Message):
+    __slots__ = ("prefix", "start", "end", "consistency", "max_age_seconds", "session")
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    MAX_AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    prefix: bytes
+    start: bytes
+    end: bytes
+    consistency: Consistency
+    max_age_seconds: float
+    session: str
+    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., max_age_seconds: _Optional[float] = ..., session: _Optional[str] = ...) -> None: ...
+
+class CountReply(_message.Message):
+    __slots__ = ("count", "session")
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    count: int
+    session: str
+    def __init__(self, count: _Optional[int] = ..., session: _Optional[str] = ...) -> None: ...
+
 class ListReply(_message.Message):
     __slots__ = ("rows", "next_page_token", "session")
     ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -261,16 +313,18 @@ class ListReply(_message.Message):
     def __init__(self, rows: _Optional[_Iterable[_Union[ListedRow, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., session: _Optional[str] = ...) -> None: ...
 
 class ListedRow(_message.Message):
-    __slots__ = ("key", "version", "value", "deletion")
+    __slots__ = ("key", "version", "value", "deletion", "is_prefix")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     DELETION_FIELD_NUMBER: _ClassVar[int]
+    IS_PREFIX_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     version: int
     value: bytes
     deletion: bool
-    def __init__(self, key: _Optional[bytes] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ..., deletion: bool = ...) -> None: ...
+    is_prefix: bool
+    def __init__(self, key: _Optional[bytes] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., is_prefix: bool = ...) -> None: ...
 
 class WatchRequest(_message.Message):
     __slots__ = ("prefix", "key", "existing")

@@ -27,7 +27,7 @@ COMMANDS_MEANT: Final = {
     ),
     **dict.fromkeys(("ls", "dir"), "list"),
     **dict.fromkeys(
-        ("keys", "scan", "range", "find"), "'list', which takes a prefix, not a pattern or range"
+        ("keys", "scan", "range", "find"), "'list', which takes a prefix or a range, not a pattern"
     ),
     **dict.fromkeys(("mset", "mput"), "batch"),
     **dict.fromkeys(("multi", "transaction"), "txn"),
@@ -102,7 +102,8 @@ _OF_COMMAND: Final[Mapping[str, Mapping[str, str]]] = {
     | _each(("--nx", "--if-absent"), "`--if-version 0` writes only if the key does not exist"),
     "append": _from_a_file("append"),
     "merge": _from_a_file("merge"),
-    "list": _each(("--from", "--start"), "`--after KEY` starts after KEY and excludes it"),
+    "list": _each(("--from",), "`--start KEY` starts at KEY, and `--after KEY` starts after it")
+    | _each(("--to", "--until"), "`--end KEY` stops before KEY"),
     "restore": _each(_DIRECTORY, "the backup is the argument DIR, and --data is the destination"),
     "redis": _each(
         (*_ADDRESS, "--port", "-p"),

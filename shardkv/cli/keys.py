@@ -20,6 +20,7 @@ from shardkv.cli.options import (
     single_option,
     write_options,
 )
+from shardkv.cli.ranges import explain_empty, optional_key, range_options
 from shardkv.cli.request import (
     Request,
     Seconds,
@@ -525,6 +526,8 @@ Examples:
   shardkv list
   shardkv list user/ --limit 20
   shardkv list user/ --after user/0042 --values
+  shardkv list --start log/2026-01 --end log/2026-02 --reverse
+  shardkv list photos/ --delimiter /
   shardkv list user/ --json | jq -r .key
 """,
 )
@@ -532,8 +535,14 @@ Examples:
 @click.option(
     "--limit", type=WholeNumber(1, INTEGER_MAX), metavar="N", help="Print at most N keys."
 )
+@click.option("--after", type=click.UNPROCESSED, metavar="KEY", help="Resume a listing after KEY.")
+@range_options
+@click.option("--reverse", is_flag=True, help="List in descending order.")
 @click.option(
-    "--after", type=click.UNPROCESSED, metavar="KEY", help="List only keys that sort after KEY."
+    "--delimiter",
+    type=click.UNPROCESSED,
+    metavar="TEXT",
+    help="List one level: print keys that contain TEXT after PREFIX only up to TEXT, once.",
 )
 @click.option("--values", is_flag=True, help="Also print each value, after a tab.")
 @click.option(
@@ -548,6 +557,10 @@ def list_(
     prefix: str,
     limit: int | None,
     after: str | None,
+    start: str | None,
+    end: str | None,
+    reverse: bool,
+    delimiter: str | None,
     values: bool,
     copies: bool,
     everything: bool,
@@ -563,8 +576,15 @@ def list_(
     keys created or deleted in the meantime may or may not appear.
     """
     begin = key_bytes(prefix, escaped=escaped)
-    above = None if after is None else key_bytes(after, escaped=escaped)
-    is_whole = limit is None and above is None
+    above, low, high, separator = (optional_key(x, escaped) for x in (after, start, end, delimiter))
+    is_range = reverse or (low, high, separator) != (None, None, None)
+    if is_range and (everything or copies):
+        raise click.UsageError(
+            "--all and --copies cannot be combined with --start, --end, --reverse or --delimiter"
+        )
+    if separator == b"":
+        raise click.UsageError("--delimiter must not be empty; omit it to list every key")
+    is_whole = limit is None and above is None and not is_range
     if everything and (copies or not is_whole):
         raise click.UsageError("--all cannot be combined with --copies, --limit or --after")
     if copies:
@@ -583,7 +603,10 @@ def list_(
             if everything:
                 rows = with_siblings(request, store, begin, values, how)
             else:
-                rows = store.list(begin, after=above, limit=limit, values=values, **how)
+                rows = store.list(
+                    begin, start=low, end=high, reverse=reverse, delimiter=separator,
+                    after=above, limit=limit, values=values, **how,
+                )  # fmt: skip
             async for row in rows:
                 _print(row, request.as_json)
                 count += 1
@@ -592,10 +615,8 @@ def list_(
                 await warn_of_unlisted(store, begin, how)
         return count
 
-    if not run(work()) and prefix.endswith("*"):
-        click.echo(
-            f"shardkv list: no key starts with {quoted(prefix)}; * is not a wildcard", err=True
-        )
+    if not run(work()):
+        explain_empty("list", prefix, low, high)
 
 
 def _fields(row: Listed) -> dict[str, Any]:
@@ -609,7 +630,8 @@ def _deletion(sibling: Listed) -> dict[str, bool]:
 
 def _print(row: Listed, as_json: bool) -> None:
     if as_json:
-        sys.stdout.write(json.dumps(_fields(row), ensure_ascii=True) + "\n")
+        fields = _fields(row) | ({"is_prefix": True} if row.is_prefix else {})
+        sys.stdout.write(json.dumps(fields, ensure_ascii=True) + "\n")
         return
     line = shown(row.key, _SHOWN_MAX)
     if row.value is not None:

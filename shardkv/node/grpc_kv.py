@@ -5,6 +5,7 @@ or UNAVAILABLE (which gRPC itself returns when a connection breaks), the write m
 unless both calls have the same `request_id` (`statemachine/idempotency.py`).
 """
 
+import asyncio
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -91,14 +92,16 @@ METHODS: Final[Mapping[str, AccessRule]] = {
         (
             *("Get", "Put", "Append", "Delete", "Batch", "Transact", "Add", "Snapshot", "List"),
             *("Watch", "Expire", "Persist", "Remaining", "Renew", "PutFile", "GetFile"),
-            *("Copies", "Merge"),
+            *("ListRange", "Count", "Copies", "Merge"),
         ),
         AccessRule.KEYS,
     ),
 }
 """The access rule of each method."""
 _OPEN: Final = AccessRule.OPEN  # Looking up an enum member is slow, and every call needs it.
-_LASTING: Final = frozenset({"Snapshot", "List", "Watch", "PutFile", "GetFile"})
+_LASTING: Final = frozenset(
+    {"Snapshot", "List", "ListRange", "Count", "Watch", "PutFile", "GetFile"}
+)
 
 
 class CallLimits:
@@ -309,6 +312,43 @@ class TypedService:
 
     @_translated
     async def list(self, request: kv.ListRequest, timeout: float) -> kv.ListReply:
+        return await self._page(request, timeout)
+
+    @_translated
+    async def list_range(self, request: kv.ListRangeRequest, timeout: float) -> kv.ListReply:
+        return await self._page(
+            request,
+            timeout,
+            start=request.start,
+            end=request.end if request.HasField("end") else None,
+            reverse=request.reverse,
+            delimiter=request.delimiter or None,
+        )
+
+    @_translated
+    async def count(self, request: kv.CountRequest, timeout: float) -> kv.CountReply:
+        session = self._session(request)
+        try:
+            async with asyncio.timeout(timeout):  # The clerk's timeout applies to each step.
+                keys = await self._clerk.count(
+                    request.prefix,
+                    start=request.start,
+                    end=request.end if request.HasField("end") else None,
+                    session=session,
+                    timeout=timeout,
+                    **_reading(request),
+                )
+        except TimeoutError:
+            raise Refused(
+                "DEADLINE_EXCEEDED",
+                "the count did not finish in time; set a later deadline or count a smaller range",
+            ) from None
+        await self._still()
+        return kv.CountReply(count=keys, session=_token(session))
+
+    async def _page(
+        self, request: kv.ListRequest | kv.ListRangeRequest, timeout: float, **selection: Any
+    ) -> kv.ListReply:
         session = self._session(request)
         page = await self._clerk.list_page(
             request.prefix,
@@ -319,9 +359,13 @@ class TypedService:
             session=session,
             timeout=timeout,
             **_reading(request),
+            **selection,
         )
         await self._still()
-        rows = [kv.ListedRow(key=r.key, version=r.version, value=r.value) for r in page.rows]
+        rows = [
+            kv.ListedRow(key=row.key, version=row.version, value=row.value, is_prefix=row.is_prefix)
+            for row in page.rows
+        ]
         return kv.ListReply(rows=rows, next_page_token=page.token or "", session=_token(session))
 
     async def watch(self, request: kv.WatchRequest) -> AsyncIterator[kv.WatchReply]:
@@ -478,6 +522,8 @@ _InSession = (
     | kv.TransactRequest
     | kv.AddRequest
     | kv.ListRequest
+    | kv.ListRangeRequest
+    | kv.CountRequest
 )
 _CONSISTENCIES: Final[Mapping[int, Consistency | str]] = {
     kv.LINEARIZABLE: Consistency.LINEARIZABLE,
@@ -492,7 +538,9 @@ class _ReadOptions(TypedDict):
     max_age: float | None
 
 
-def _reading(request: kv.GetRequest | kv.ListRequest) -> _ReadOptions:
+def _reading(
+    request: kv.GetRequest | kv.ListRequest | kv.ListRangeRequest | kv.CountRequest,
+) -> _ReadOptions:
     """Return a request's read options. Raise `InvalidArgument` for an unknown consistency."""
     consistency = _CONSISTENCIES.get(request.consistency)
     if consistency is None:

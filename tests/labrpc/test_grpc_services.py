@@ -89,6 +89,12 @@ class Shelf(KvHandler):
     async def snapshot(self, request: kv.SnapshotRequest, timeout: float) -> kv.SnapshotReply:
         raise Refused("UNIMPLEMENTED", "a store of rows alone")
 
+    async def list_range(self, request: kv.ListRangeRequest, timeout: float) -> kv.ListReply:
+        raise Refused("UNIMPLEMENTED", "a store of rows alone")
+
+    async def count(self, request: kv.CountRequest, timeout: float) -> kv.CountReply:
+        raise Refused("UNIMPLEMENTED", "a store of rows alone")
+
     async def list(self, request: kv.ListRequest, timeout: float) -> kv.ListReply:
         await self._enter(timeout)
         keys = sorted(key for key in self.rows if key.startswith(request.prefix))

@@ -7,14 +7,16 @@ from typing import Any
 
 import pytest
 
+from labrpc.errors import Refused
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client import listing
 from shardkv.client.clerk import Clerk
-from shardkv.errors import InvalidArgument
+from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
-from shardkv.server import ranges
+from shardkv.server import ranges, read_service
+from shardkv.server.group import GroupServer
 from tests.simulation.test_weaker_reads import World, told
 from tests.support.seeds import some
 
@@ -113,7 +115,6 @@ def test_ranges_match_the_model(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.patches
 @pytest.mark.usefixtures("small_steps")
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_ranges_match_the_model_while_shards_move_and_leaders_crash(seed: int) -> None:
@@ -158,5 +159,47 @@ def test_invalid_arguments_and_foreign_tokens_are_rejected() -> None:
         for options, why in refused:
             with pytest.raises(InvalidArgument, match=why):
                 await clerk.list_page("a/", **options)
+
+    told(story)
+
+
+def test_expired_keys_disappear_from_ranges_and_counts() -> None:
+    async def story(world: World) -> None:
+        clerk = world.clerk
+        await clerk.put("t/brief/1", "", ttl=1)
+        await clerk.put("t/lasting", "")
+        assert await clerk.count("t/") == 2
+        await asyncio.sleep(5)
+        assert await clerk.count("t/") == 1
+        level = clerk.list("t/", delimiter="/", reverse=True)
+        assert [row.key async for row in level] == [b"t/lasting"]
+
+    told(story)
+
+
+def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    upgraded: list[GroupServer] = []
+
+    def unless_old(answer: Any) -> Any:
+        async def answer_if_upgraded(server: GroupServer, frame: Any) -> Any:
+            if server not in upgraded:
+                raise Refused("UNIMPLEMENTED", "unknown method")
+            return await answer(server, frame)
+
+        return answer_if_upgraded
+
+    monkeypatch.setattr(read_service, "answer_range", unless_old(ranges.answer_range))
+    monkeypatch.setattr(read_service, "answer_count", unless_old(ranges.answer_count))
+
+    async def story(world: World) -> None:
+        clerk = world.clerk
+        assert [row.key async for row in clerk.list()] == [b"warm"]
+        with pytest.raises(Unavailable, match="does not support ranges or counts"):
+            await clerk.count(timeout=2)
+        with pytest.raises(Unavailable, match="does not support ranges or counts"):
+            await clerk.list_page(end="a", timeout=2)
+        upgraded.append(next(s for s in world.cluster.servers(GroupId(1)) if not s.rsm.leads))
+        assert await clerk.count() == 1
+        assert (await clerk.list_page(end="a")).rows == ()
 
     told(story)

@@ -40,6 +40,26 @@ def test_every_consistency_answers_and_a_session_goes_on(tmp_path: Path) -> None
     told(tmp_path, story)
 
 
+def test_ranges_levels_and_counts(tmp_path: Path) -> None:
+    async def story(service: TypedService) -> None:
+        for key in (b"a", b"b/1", b"b/2", b"c", b"d"):
+            await service.put(kv.PutRequest(key=key, value=key), SECONDS)
+        request = kv.ListRangeRequest(end=b"d", reverse=True, delimiter=b"/", limit=2)
+        page = await service.list_range(request, SECONDS)
+        assert [(row.key, row.is_prefix) for row in page.rows] == [(b"c", False), (b"b/", True)]
+        request.page_token = page.next_page_token
+        assert [row.key for row in (await service.list_range(request, SECONDS)).rows] == [b"a"]
+        for asked, count in (
+            (kv.CountRequest(), 5),
+            (kv.CountRequest(prefix=b"b/"), 2),
+            (kv.CountRequest(start=b"b/2", end=b"d"), 2),
+            (kv.CountRequest(end=b""), 0),
+        ):
+            assert (await service.count(asked, SECONDS)).count == count
+
+    told(tmp_path, story)
+
+
 def test_lists_come_in_pages(tmp_path: Path) -> None:
     async def story(service: TypedService) -> None:
         keys = [b"key %d" % number for number in range(5)]

@@ -32,6 +32,8 @@ READS = {
     "Get": kv.GetRequest(**KEY),
     "Snapshot": kv.SnapshotRequest(keys=[b"web/a", b"web/b"]),
     "List": kv.ListRequest(prefix=b"web/"),
+    "ListRange": kv.ListRangeRequest(start=b"web/a", end=b"web0", reverse=True),
+    "Count": kv.CountRequest(prefix=b"web/"),
     "Watch": kv.WatchRequest(prefix=b"web/"),
     "Copies": kv.CopiesRequest(**KEY),
     "Remaining": kv.RemainingRequest(**KEY),
