@@ -46,6 +46,15 @@ if TYPE_CHECKING:
     from shardkv.client.recipes.leases import BlockingLease as Lease
     from shardkv.client.recipes.locks import BlockingHeld as HeldLock
     from shardkv.client.recipes.locks import BlockingLock as Lock
+    from shardkv.client.usage_reports import (
+        HotKey,
+        HotReport,
+        HotShard,
+        KeyUsage,
+        PrefixUsage,
+        ShardUsage,
+        UsageReport,
+    )
     from shardkv.client.watches import Changes as Watch
     from shardkv.consistency import Consistency
     from shardkv.coordination import Change, Holder
@@ -155,6 +164,13 @@ __all__ = [
     "TxnResult",
     "ListEntry",
     "ListPage",
+    "HotKey",
+    "HotReport",
+    "HotShard",
+    "KeyUsage",
+    "PrefixUsage",
+    "ShardUsage",
+    "UsageReport",
     "Change",
     "Holder",
     "FileInfo",
@@ -224,6 +240,9 @@ _EXPORTS = {
     "shardkv.client.recipes.files": "FileInfo",
     "shardkv.client.recipes.leases": "Lease=BlockingLease",
     "shardkv.client.recipes.locks": "HeldLock=BlockingHeld Lock=BlockingLock",
+    "shardkv.client.usage_reports": (
+        "HotKey HotReport HotShard KeyUsage PrefixUsage ShardUsage UsageReport"
+    ),
     "shardkv.client.watches": "Watch=Changes",
     "shardkv.consistency": "Consistency",
     "shardkv.coordination": "Change Holder",

@@ -16,6 +16,7 @@ _STORE: Final = (
     *("list", "list_page", "count", "shards_of", "session"),
     *("txn", "add", "transact", "snapshot"),
     *("get_with_ttl", "get_living", "remaining", "expire", "persist", "renew"),
+    *("usage", "hot"),
     *("copies", "with_copies", "merge"),
     *("watch", "cache", "lease", "lock", "holder", "files"),
 )

@@ -29,6 +29,7 @@ from shardkv.protocol import (
     reads,
     recovery,
     session_owners,
+    usage,
     verify,
     views,
 )
@@ -85,6 +86,8 @@ RPCS: Final[Mapping[str, Rpc]] = {
     hinted_handoff.KEEP: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     hinted_handoff.KEEP_2: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     hinted_handoff.ABOUT: Rpc(AccessRule.USER, Startup.DEFERRED),
+    usage.SCAN: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    usage.HOT: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     # The shard map and the controller
     views.VIEW: Rpc(AccessRule.USER, Startup.DEFERRED),
     views.PAGE: Rpc(AccessRule.USER, Startup.DEFERRED),

@@ -111,6 +111,7 @@ if TYPE_CHECKING:
     from shardkv.client.recipes.leases import Lease
     from shardkv.client.recipes.locks import Lock
     from shardkv.client.txn.ttl_client import FineTtlClient, TtlClient
+    from shardkv.client.usage_reports import HotReport, UsageReport
     from shardkv.client.watches import Watch, Watches
     from shardkv.protocol.locks import QueueStatus
 
@@ -976,6 +977,62 @@ class Clerk:
         session = check_session(session, self._cluster)
         way = self._lists.options(selection, False, consistency, max_age, session, timeout)
         return await count_keys(self._lists, selection, way)
+
+    async def usage(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        delimiter: bytes | str = b"/",
+        depth: int = 1,
+        limit: int = 10,
+        timeout: float | None = None,
+    ) -> "UsageReport":
+        """Return the number and size of the keys under `prefix`, by prefix and by shard.
+
+        The nodes scan the keys in small steps and send no values. Like a listing, the scan is not a
+        snapshot: it counts a key that exists throughout exactly once, even if its shard migrates.
+
+        Args:
+            prefix: The prefix of the keys to count. The user must be allowed to list it.
+            delimiter: Separates the levels of a key.
+            depth: The number of levels below `prefix` by which keys are grouped, at most 32.
+            limit: The number of largest prefixes and keys to return, at most 100.
+            timeout: How long the scan may go without progress, in seconds.
+
+        Raises:
+            Unavailable: A group did not respond, or all of its nodes are older than 0.4.0.
+        """
+        from shardkv.client.usage import SizeScan  # Imported on first use.
+        from shardkv.protocol.usage import ScanOptions
+
+        options = ScanOptions(
+            octets(prefix, "prefix"), octets(delimiter, "delimiter"), depth, limit
+        )
+        engine = self._operations
+        return await SizeScan(engine.network, options, engine.seconds(timeout)).run()
+
+    async def hot(
+        self, prefix: bytes | str = b"", *, limit: int = 10, timeout: float | None = None
+    ) -> "HotReport":
+        """Return the busiest shards and keys, estimated from a sample of recent operations.
+
+        Nodes that do not respond or are older than 0.4.0 are named in the report's `missing`.
+
+        Args:
+            prefix: The prefix of the keys to report. The user must be allowed to list it.
+            limit: The number of most read and of most written keys, at most 100. With 0, the report
+                has only shards and needs no key permissions.
+            timeout: The timeout in seconds.
+
+        Raises:
+            Unavailable: No node reported its traffic.
+        """
+        from shardkv.client.usage import fetch_hot  # Imported on first use.
+
+        engine = self._operations
+        return await fetch_hot(
+            engine.network, octets(prefix, "prefix"), limit, engine.seconds(timeout)
+        )
 
     async def shards_of(
         self, keys: Iterable[bytes | str], *, timeout: float | None = None

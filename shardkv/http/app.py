@@ -126,11 +126,11 @@ credential for that user.
 _OPERATE: Final = (
     AccessRule.OPERATE
 )  # Looking up an enum member is slow, and every request needs it.
-_LONG_RUNNING: Final = frozenset({"file", "list", "snapshot", "watch"})
+_LONG_RUNNING: Final = frozenset({"file", "list", "snapshot", "usage", "watch"})
 """Kinds of routes whose responses can be long-running."""
 
 
-KEYS: Final = (b"/kv", b"/get", b"/watch", b"/files")
+KEYS: Final = (b"/kv", b"/get", b"/watch", b"/files", b"/usage", b"/hot")
 """Prefixes of the paths whose responses reveal which keys exist."""
 
 

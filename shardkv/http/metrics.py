@@ -1,8 +1,9 @@
 """HTTP request metrics, and the Prometheus exporter behind `/metrics`.
 
 The request path does no Prometheus-specific work. A scrape reads plain counters that the node's
-components maintain anyway. Per-group metrics carry the group ID in the `group` label. There are no
-per-shard or per-key metrics, which keeps a scrape small.
+components maintain anyway. Per-group metrics carry the group ID in the `group` label. Each shard
+has at most four series on a node. No metric names a key or a prefix, because scrapes may be
+unauthenticated.
 """
 
 import asyncio
@@ -154,6 +155,7 @@ class _NodeCollector(Collector):
             yield from _transactions(node.assembly)
             yield _levels(node.assembly)
             yield from _locks(node.assembly)
+            yield from _usage(node.assembly)
             yield from _databases(node.databases)
             if node.assembly.keeper is not None:
                 yield from _hinted_writes(node.assembly.keeper)
@@ -577,6 +579,50 @@ def _locks(assembly: GroupServices) -> Iterator[Family]:
         waiting.add_metric((str(gid),), sum(lock.waiting for lock in locks))
     yield held
     yield waiting
+
+
+def _usage(assembly: GroupServices) -> Iterator[Family]:
+    sampler = assembly.service.sampler
+    operations = CounterMetricFamily(
+        "shardkv_shard_operations",
+        "Keys of a shard that this node has read or written for clients, estimated by sampling.",
+        labels=("shard", "kind"),
+    )
+    hottest = GaugeMetricFamily(
+        "shardkv_hottest_key_operations_per_second",
+        "Estimated rate of this node's busiest key; `shardkv hot` shows its name.",
+        labels=("kind",),
+    )
+    for kind, traffic in (("read", sampler.reads), ("write", sampler.writes)):
+        for shard, count in sorted(traffic.totals.items()):
+            operations.add_metric((str(shard), kind), count)
+        hottest.add_metric((kind,), sum(rate for _, rate in sampler.key_rates(traffic, 1)))
+    keys = GaugeMetricFamily(
+        "shardkv_shard_keys",
+        "Number of keys in a shard at the last background scan; reported by the leader.",
+        labels=("shard",),
+    )
+    stored = GaugeMetricFamily(
+        "shardkv_shard_bytes",
+        "Size of a shard's keys and values at the last background scan, without the chunks of "
+        "files; reported by the leader.",
+        labels=("shard",),
+    )
+    sizes = assembly.shard_sizes.latest()
+    for shard, size in sorted(sizes.items()):
+        keys.add_metric((str(shard),), size.keys)
+        stored.add_metric((str(shard),), size.size)
+    yield from (operations, hottest, keys, stored)
+    yield _gauge(
+        "shardkv_file_chunk_bytes",
+        "Size of the chunked files whose keys are in the shards that this node leads.",
+        sum(size.file_size for size in sizes.values()),
+    )
+    yield _gauge(
+        "shardkv_largest_key_bytes",
+        "Size of the largest key, with its value or file, in the shards that this node leads.",
+        max([size.largest for size in sizes.values()], default=0),
+    )
 
 
 def _gauge(name: str, words: str, value: float) -> GaugeMetricFamily:

@@ -6,7 +6,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from shardkv.access.rules import AccessRule
-from shardkv.http import openapi
+from shardkv.http import openapi, usage
 from shardkv.http.actions import ActionHandlers
 from shardkv.http.conditions import accepted_headers
 from shardkv.http.files import FileHandlers
@@ -167,6 +167,14 @@ ROUTES: Final = (
     ),
     Route("GET", "/files", "list", FileHandlers.list_, _KEYS, "files", "List files.",
         openapi.LIST_FILES),
+    Route(
+        "GET", "/usage", "usage", usage.UsageHandlers.usage, _KEYS,
+        "keys", "Get the sizes of prefixes and shards, and the largest keys.", usage.USAGE,
+    ),
+    Route(
+        "GET", "/hot", "usage", usage.UsageHandlers.hot, _KEYS,
+        "keys", "Get the busiest shards and keys.", usage.HOT,
+    ),
     Route(
         "GET", "/status", "status", StatusHandlers.status, _USER,
         "node", "Get the status of the node and its replicas.", openapi.STATUS,

@@ -30,6 +30,7 @@ from shardkv.http.siblings import SiblingHandlers
 from shardkv.http.status import StatusHandlers, Warnings, no_warnings
 from shardkv.http.transactions import TransactionHandlers
 from shardkv.http.ttl_keys import TtlHandlers
+from shardkv.http.usage import UsageHandlers
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.principal import Principal
@@ -113,6 +114,7 @@ class NodeHttp:
             FileHandlers(self._clerk, wall_clock),
             ListHandler(self._clerk),
             SiblingHandlers(self._clerk),
+            UsageHandlers(self._clerk),
             self._watches,
             StatusHandlers(
                 node.status,

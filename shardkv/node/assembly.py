@@ -65,6 +65,8 @@ from shardkv.server.read_service import ReadService
 from shardkv.server.service import StoreService
 from shardkv.server.session_expiry import SessionExpiry
 from shardkv.server.session_owners import SessionOwners
+from shardkv.server.shard_sizes import ShardSizes
+from shardkv.server.usage_service import UsageService
 from shardkv.statemachine.phases import Phase
 from shardkv.statemachine.rows import ABSENT_RECORD, ShardRecord
 from shardkv.statemachine.store_machine import StoreMachine
@@ -142,6 +144,8 @@ class GroupServices:
         self.reads = ReadService(transport, self.service, lambda: self.feed.view, self.page)
         self.news = ChangeFeedService(transport, self.service)
         self.queues = QueueService(transport, self.news)
+        self.usage = UsageService(transport, self.service)
+        self.shard_sizes = ShardSizes(self.service)
         owners = SessionOwners(transport, self.service.groups, lambda: self.feed.view)
         self.limited = AuthorizingService(
             self.service, self.reads, owners, ChunkOwners(self._clean_by)
@@ -373,6 +377,7 @@ class GroupServices:
         self.news.close()
         await asyncio.gather(
             self._reporter.close(),
+            self.shard_sizes.close(),
             self.cluster_level.close(),
             self.recovery.close(),
             self.feed.close(),

@@ -44,6 +44,7 @@ from shardkv.access.operations import (
 from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
 from shardkv.access.rules import denial_message, require_permission, to_rpc_refusal
 from shardkv.errors import NotAllowed
+from shardkv.protocol import admin
 from shardkv.protocol.change_feed import CHANGE_FEED, decode_feed_request
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
@@ -87,6 +88,7 @@ from shardkv.protocol.reads import (
 )
 from shardkv.protocol.reads import ReadFailureReason as ReadTrouble
 from shardkv.protocol.reads import Result as ReadResult
+from shardkv.protocol.usage import HOT, SCAN, HotRequest, ScanRequest
 from shardkv.server.chunk_owners import NO_FILE, ChunkOwners
 from shardkv.server.group import GroupServer, marked_shards
 from shardkv.server.invalid_operations import answer_valid_part, valid_part
@@ -361,6 +363,13 @@ def _expect_question(reach: KeyPermissions, method: str, body: bytes) -> None:
     elif method == CHANGE_FEED:
         question = _decoded(decode_feed_request, body)
         require_permission(reach, needs.READ if question.whole else needs.LIST, question.prefix)
+    elif method == SCAN:
+        scan = _decoded(partial(admin.decode, ScanRequest), body)
+        require_permission(reach, needs.LIST, scan.options.prefix)
+    elif method == HOT:
+        hot = _decoded(partial(admin.decode, HotRequest), body)
+        if hot.limit:  # Otherwise, the reply names no keys.
+            require_permission(reach, needs.LIST, hot.prefix)
     elif method == QUEUE:
         require_permission(reach, needs.LIST, _decoded(decode_queue, body).prefix)
     elif method in (KEEP, KEEP_2):
@@ -450,5 +459,5 @@ def _merged(said: Mapping[int, T], others: Sequence[T]) -> tuple[T, ...]:
 def _decoded(decode: Callable[[bytes], T], body: bytes) -> T:
     try:
         return decode(body)
-    except BadFrame as error:
+    except (BadFrame, admin.BadAdmin) as error:
         raise Refused(INVALID, str(error)) from None

@@ -75,7 +75,12 @@ class ReadService:
             return encode_read_reply(ReadReply(Status.NO_SUCH_GROUP))
 
         async def answer() -> bytes:
-            return encode_read_reply(await ReplicaReads(server).answer(frame))
+            reply = await ReplicaReads(server).answer(frame)
+            sampler = self._service.sampler
+            sampler.skip -= len(frame.questions)
+            if sampler.skip < 0:
+                sampler.sample(frame.questions, reply.results, server.routing)
+            return encode_read_reply(reply)
 
         return await self._counted(
             len(frame.questions), answer, encode_read_reply(ReadReply(Status.BUSY))

@@ -26,10 +26,12 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.listing import ListPage
 from shardkv.client.recipes.files import FileInfo, FileReader, Files, FileWriter, Opening
 from shardkv.client.selection import select
+from shardkv.client.usage_reports import HotReport, UsageReport
 from shardkv.client.watches import Watch
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.protocol.files import IdempotencyRecord
 from shardkv.protocol.lists import Listed
+from shardkv.protocol.usage import LIMIT_DEFAULT
 from shardkv.transactions import Checked, Done, Written
 from shardkv.types import BatchOperation, Row, Version
 
@@ -159,6 +161,17 @@ class AuthorizedClerk:
     async def count(self, prefix: bytes | str = b"", **how: Any) -> int:
         self._authorize_range(prefix, how)
         return await self.clerk.count(prefix, **how)
+
+    async def usage(self, prefix: bytes | str = b"", **how: Any) -> UsageReport:
+        self.expect(LIST, prefix)
+        return await self.clerk.usage(prefix, **how)
+
+    async def hot(
+        self, prefix: bytes | str = b"", *, limit: int = LIMIT_DEFAULT, timeout: float | None = None
+    ) -> HotReport:
+        if limit:  # Otherwise, the report names no keys.
+            self.expect(LIST, prefix)
+        return await self.clerk.hot(prefix, limit=limit, timeout=timeout)
 
     def watch(
         self, prefix: bytes | str = b"", *, key: bytes | str | None = None, **how: Any

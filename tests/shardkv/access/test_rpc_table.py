@@ -75,6 +75,8 @@ recover.stands       OPERATE  UNREGISTERED
 session.owner        OPERATE  DEFERRED
 shard.pull           OPERATE  DEFERRED      nodes-only
 shard.settled        OPERATE  DEFERRED      nodes-only
+usage.hot            KEYS     DEFERRED
+usage.scan           KEYS     DEFERRED
 verify.ask           OPERATE  DEFERRED
 verify.begin         OPERATE  DEFERRED
 verify.condemn       OPERATE  DEFERRED      audited

@@ -41,6 +41,8 @@ READS: dict[str, Example] = {
     "GET /copies/{key}": ("/copies/web/a", b""),
     "GET /get": ("/get?key=web/a", b""),
     "GET /files": ("/files?prefix=web/", b""),
+    "GET /usage": ("/usage?prefix=web/", b""),
+    "GET /hot": ("/hot?prefix=web/", b""),
 }
 WAITING = ("GET /kv/{key}", "GET /kv", "GET /files", "POST /snapshot")
 PUT = {"op": "put", "key": "web/a", "value": "1"}

@@ -1,0 +1,171 @@
+"""`shardkv du` and `shardkv hot`: the largest and the busiest prefixes, keys and shards."""
+
+import os
+import sys
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import click
+
+from shardkv.cli.options import escaped_option, key_bytes
+from shardkv.cli.request import Request, WholeNumber, cluster_options, print_json, run, text_fields
+from shardkv.client.usage_reports import HotReport, UsageReport, hot_document, usage_document
+from shardkv.limits import KEY_BYTES_MAX
+from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
+from shardkv.util.text import byte_size, shown
+
+_prefix_argument: Final = click.argument("prefix", default="", type=click.UNPROCESSED)
+_limit_option: Final = click.option(
+    "--limit",
+    type=WholeNumber(1, LIMIT_MAX),
+    default=LIMIT_DEFAULT,
+    show_default=True,
+    help="Number of rows in each table.",
+)
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shardkv du
+  shardkv du user/ --depth 2 --limit 30
+  shardkv du --delimiter :
+"""
+)
+@_prefix_argument
+@click.option(
+    "--delimiter",
+    default="/",
+    show_default=True,
+    type=click.UNPROCESSED,
+    help="The text that separates the levels of a key.",
+)
+@click.option(
+    "--depth",
+    type=WholeNumber(0, DEPTH_MAX),
+    default=1,
+    show_default=True,
+    help="Number of levels below PREFIX by which keys are grouped.",
+)
+@_limit_option
+@escaped_option
+@cluster_options
+def du(
+    request: Request, prefix: str, delimiter: str, depth: int, limit: int, escaped: bool
+) -> None:
+    """Show the largest prefixes, keys and shards among the keys that start with PREFIX.
+
+    A key's size is its length plus the length of its value or file, for one replica. The nodes scan
+    the keys in small steps without sending any values. --timeout applies to each step.
+    """
+    start = key_bytes(prefix, escaped=escaped)
+
+    async def work() -> UsageReport:
+        async with request.store() as kv:
+            return await kv.usage(start, delimiter=os.fsencode(delimiter), depth=depth, limit=limit)
+
+    report = run(work())
+    if request.as_json:
+        print_json(usage_document(report, text_fields))
+    else:
+        sys.stdout.write(usage_text(report, limit))
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shardkv hot
+  shardkv hot session/ --limit 30
+  shardkv hot --shards
+"""
+)
+@_prefix_argument
+@click.option(
+    "--shards", "only_shards", is_flag=True, help="Show only shards; needs no key permissions."
+)
+@_limit_option
+@escaped_option
+@cluster_options
+def hot(request: Request, prefix: str, only_shards: bool, limit: int, escaped: bool) -> None:
+    """Show the busiest shards, and the busiest keys that start with PREFIX.
+
+    Rates are estimated from a sample of the operations of about the last 10 seconds. If a node does
+    not report its traffic, the command prints the rest with a warning.
+    """
+    if only_shards and prefix:
+        raise click.UsageError("--shards shows the traffic of all keys, so omit PREFIX")
+    start = key_bytes(prefix, escaped=escaped)
+
+    async def work() -> HotReport:
+        async with request.store() as kv:
+            return await kv.hot(start, limit=0 if only_shards else limit)
+
+    report = run(work())
+    if request.as_json:
+        print_json(hot_document(report, text_fields))
+    else:
+        sys.stdout.write(hot_text(report, limit))
+    for node, reason in report.missing.items():
+        click.echo(f"shardkv hot: partial result: {node} {reason}", err=True)
+
+
+def usage_text(report: UsageReport, limit: int) -> str:
+    def row(keys: int, size: int, name: str) -> tuple[str, ...]:
+        return byte_size(size), f"{size / report.size:.0%}", f"{keys:,}", name
+
+    total = f"{report.keys:,} {'key' if report.keys == 1 else 'keys'}, {byte_size(report.size)}\n"
+    if not report.keys:
+        return total
+    prefixes = [
+        row(keys, size, _name(name) or "(top level)") for name, keys, size in report.prefixes
+    ]
+    if rest := report.keys - sum(prefix.keys for prefix in report.prefixes):
+        size = report.size - sum(prefix.size for prefix in report.prefixes)
+        prefixes.append(row(rest, size, "(other prefixes)"))
+    by_size = sorted([shard for shard in report.shards if shard.keys], key=lambda s: -s.size)
+    shards = [row(keys, size, str(shard)) for shard, keys, size in by_size[:limit]]
+    parts = [total, _table(("size", "share", "keys", "prefix"), prefixes)]
+    if report.prefix_error:
+        parts[-1] += (
+            "There are too many prefixes to count exactly; each size may be up to "
+            f"{byte_size(report.prefix_error)} too low.\n"
+        )
+    largest = [(byte_size(size), _name(key)) for key, size in report.largest]
+    parts += [_table(("size", "key"), largest), _table(("size", "share", "keys", "shard"), shards)]
+    if report.chunk_size:
+        parts[-1] += f"Another {byte_size(report.chunk_size)} of files is spread over all shards.\n"
+    return "\n".join(parts)
+
+
+def hot_text(report: HotReport, limit: int) -> str:
+    reads = sum(shard.reads for shard in report.shards)
+    writes = sum(shard.writes for shard in report.shards)
+    shards = [
+        (_rate(one.reads), _rate(one.writes), f"{(one.reads + one.writes) / (reads + writes):.0%}",
+         str(one.shard))
+        for one in report.shards[:limit]
+    ]  # fmt: skip
+    parts = [
+        f"{_rate(reads)} reads/s, {_rate(writes)} writes/s\n",
+        _table(("reads/s", "writes/s", "share", "shard"), shards),
+        _table(("reads/s", "key"), [(_rate(rate), _name(k)) for k, rate in report.read_keys]),
+        _table(("writes/s", "key"), [(_rate(rate), _name(k)) for k, rate in report.written_keys]),
+    ]
+    return "\n".join(filter(None, parts))
+
+
+def _name(key: bytes) -> str:
+    return shown(key, KEY_BYTES_MAX)
+
+
+def _rate(rate: float) -> str:
+    return f"{rate:.1f}" if 0 < rate < 10 else f"{rate:,.0f}"
+
+
+def _table(heading: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Format right-aligned figures followed by a name, or return "" if there are no rows."""
+    lines = [heading, *rows]
+    if len(lines) == 1:
+        return ""
+    widths = [max(len(line[at]) for line in lines) for at in range(len(heading) - 1)]
+    return "".join("  ".join([*map(str.rjust, line, widths), line[-1]]) + "\n" for line in lines)

@@ -1,0 +1,278 @@
+"""Collect size reports from the groups and traffic reports from the nodes.
+
+A size scan keeps one cursor per shard and one step in flight per group. A step's totals and its new
+cursors arrive in the same reply, so a lost or retried step counts nothing twice, and a shard that
+migrates is continued at its new group (`server/size_scan.py`).
+
+A traffic report is the sum over all nodes. After a migration or a change of leader, the old node's
+averages decay as fast as the new node's rise, so their sum stays right.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from heapq import nsmallest
+from typing import Final
+
+from labrpc.errors import Refused, RpcError
+from labrpc.transport import Address
+from raft.types import GroupId
+from shardctrler.types import ShardId, View
+from shardkv.access.rules import from_rpc_refusal
+from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
+from shardkv.client.engine.group_calls import Network, Route
+from shardkv.client.engine.redirects import RetryAction
+from shardkv.client.usage_reports import (
+    HotKey,
+    HotReport,
+    HotShard,
+    KeyUsage,
+    PrefixUsage,
+    ShardUsage,
+    UsageReport,
+)
+from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.errors import InvalidArgument, Unavailable
+from shardkv.protocol.admin import BadAdmin
+from shardkv.protocol.usage import (
+    HOT,
+    LIMIT_MAX,
+    RATE_SCALE,
+    SCAN,
+    STEP_SHARDS_MAX,
+    HotReply,
+    HotRequest,
+    ScanOptions,
+    ScanReply,
+    ScanRequest,
+    check_options,
+    check_selection,
+)
+from shardkv.types import Answer, Code
+from shardkv.util.backoff import Backoff
+from shardkv.util.heavy_hitters import HeavyHitters
+
+PREFIXES_MAX: Final = 10_000
+"""Maximum number of distinct prefixes that a scan holds in memory."""
+CALL_SECONDS: Final = 2.5
+"""The timeout of one call, which covers a read barrier and the server's throttling."""
+_TOO_OLD: Final = "runs a version older than 0.4.0"
+
+
+class SizeScan:
+    """One scan of all shards. See `Clerk.usage`.
+
+    Args:
+        timeout: How long the scan may go without progress, in seconds.
+    """
+
+    def __init__(self, network: Network, options: ScanOptions, timeout: float) -> None:
+        check_options(options)
+        self._network, self._options, self._timeout = network, options, _seconds(timeout)
+        self._route = Route(network, asks_leaders=False)
+        self._older: set[Address] = set()
+        self._cursors: dict[ShardId, bytes] = {}  # of the unfinished shards
+        self._steps = 0  # that made progress
+        self._shards: list[ShardUsage] = []
+        self._chunk_size = 0
+        self._prefixes = HeavyHitters(PREFIXES_MAX)
+        self._largest: list[KeyUsage] = []
+
+    async def run(self) -> UsageReport:
+        nshards = len((await _view(self._network, self._timeout)).config.shards)
+        self._cursors = {ShardId(shard): b"" for shard in range(nshards)}
+        self._shards = [ShardUsage(shard, 0, 0) for shard in range(nshards)]
+        try:
+            async with asyncio.timeout(self._timeout) as deadline:
+                await self._scan(deadline)
+        except TimeoutError:
+            trouble = self._network.outage() or self._route.trouble or "no node responded"
+            raise Unavailable(
+                f"timed out with {len(self._cursors)} of {nshards} shards left to scan "
+                f"({trouble}); retry when they are available"
+            ) from None
+        heaviest = self._prefixes.heaviest(self._options.limit)
+        return UsageReport(
+            sum(shard.keys for shard in self._shards),
+            sum(shard.size for shard in self._shards) + self._chunk_size,
+            tuple([PrefixUsage(name, entry.count, int(entry.weight)) for name, entry in heaviest]),
+            tuple(self._largest),
+            tuple(self._shards),
+            self._chunk_size,
+            int(self._prefixes.error),
+        )
+
+    async def _scan(self, deadline: asyncio.Timeout) -> None:
+        backoff, refresh = Backoff(self._network.rng), False
+        while self._cursors:
+            steps = self._steps
+            view = await self._network.view(refresh, False)
+            actions = [] if view is None else await self._round(view)
+            refresh = RetryAction.REFRESH in actions
+            if self._steps > steps:
+                deadline.reschedule(asyncio.get_running_loop().time() + self._timeout)
+                backoff.reset()
+            elif RetryAction.GO not in actions:
+                self._network.outage()  # Start the diagnosis for a possible error message.
+                await asyncio.sleep(backoff.next())
+
+    async def _round(self, view: View) -> list[RetryAction]:
+        """Run one step in every group that has unfinished shards."""
+        self._route.adopt(view)
+        groups: dict[GroupId, list[ShardId]] = {}
+        for shard in self._cursors:
+            groups.setdefault(self._route.redirects.group(view.config, shard), []).append(shard)
+        steps = [self._step(view, gid, shards[:STEP_SHARDS_MAX]) for gid, shards in groups.items()]
+        actions: list[RetryAction] = []
+        for result in await asyncio.gather(*steps, return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result  # No other step is still running at this point.
+            actions += result
+        return actions
+
+    async def _step(self, view: View, gid: GroupId, shards: Sequence[ShardId]) -> list[RetryAction]:
+        route = self._route
+        members = route.members(view, gid, shards)
+        if not members:
+            return [RetryAction.REFRESH]
+        to = route.member(gid, members)
+        cursors = tuple([(shard, self._cursors[shard]) for shard in shards])
+        request = ScanRequest(gid, view.config.number, self._options, cursors)
+        seconds = min(CALL_SECONDS, self._timeout / 2)  # The rest is left for another member.
+        failure: Exception | None = None
+        try:
+            reply = await answer_of(
+                self._network.transport, to, SCAN, ScanReply, request, seconds=seconds
+            )
+        except (RpcError, BadAdmin) as error:
+            failure = error
+        else:
+            if reply.shards:
+                return self._add(view, gid, shards, reply)
+        reason = f"cannot serve group {gid} at the moment" if failure is None else _reason(failure)
+        route.trouble = f"{to} {reason}"
+        if reason == _TOO_OLD:
+            self._older.add(to)
+            if self._older.issuperset(members):
+                raise Unavailable(
+                    f"cannot scan group {gid}: each of its nodes {_TOO_OLD}; "
+                    f"upgrade at least one of {', '.join(members)}"
+                )
+        if not route.in_vain(gid, to, members):
+            return [RetryAction.PAUSE]
+        route.unheard(view, gid, shards)
+        return [RetryAction.REFRESH]
+
+    def _add(
+        self, view: View, gid: GroupId, shards: Sequence[ShardId], reply: ScanReply
+    ) -> list[RetryAction]:
+        """Add a step's totals and advance its cursors. Return the actions for rejected shards."""
+        actions = []
+        for shard, step in zip(shards, reply.shards, strict=False):
+            if step.refusal:
+                answer = Answer(Code(step.refusal[0]), step.refusal[1:])
+                actions.append(self._route.elsewhere(view, gid, shard, answer))
+                continue
+            self._route.redirects.answered(shard)
+            self._steps += 1
+            _, keys, size = self._shards[shard]
+            self._shards[shard] = ShardUsage(shard, keys + step.keys, size + step.size)
+            self._chunk_size += step.file_size
+            if step.after:
+                self._cursors[shard] = step.after
+            else:
+                del self._cursors[shard]
+        for prefix, keys, size in reply.prefixes:
+            self._prefixes.add(prefix, size, keys)
+        self._largest = nsmallest(
+            self._options.limit,
+            [*self._largest, *map(KeyUsage._make, reply.largest)],
+            key=lambda found: (-found.size, found.key),
+        )
+        return actions
+
+
+async def fetch_hot(network: Network, prefix: bytes, limit: int, timeout: float) -> HotReport:
+    """Sum the traffic of all nodes. See `Clerk.hot`."""
+    check_selection(prefix, limit)
+    seconds = _seconds(timeout)
+    view = await _view(network, seconds, refresh=True)
+    # A key's traffic can be split among nodes, so each reports more keys than the caller wants.
+    request = HotRequest(prefix, limit and LIMIT_MAX)
+    nodes = {str(name): at.client for name, at in sorted(view.directory.nodes.items())}
+    calls = [
+        answer_of(network.transport, to, HOT, HotReply, request, seconds=min(CALL_SECONDS, seconds))
+        for to in nodes.values()
+    ]
+    replies: list[HotReply] = []
+    missing: dict[str, str] = {}
+    for name, reply in zip(
+        nodes, await asyncio.gather(*calls, return_exceptions=True), strict=True
+    ):
+        if isinstance(reply, RpcError | BadAdmin):
+            missing[name] = _reason(reply)
+        elif isinstance(reply, BaseException):
+            raise reply
+        else:
+            replies.append(reply)
+    if not replies:
+        reasons = "; ".join(f"{name} {why}" for name, why in missing.items())
+        raise Unavailable(f"no node reported its traffic: {reasons or 'none has registered yet'}")
+    return HotReport(
+        _hot_shards(replies),
+        _hot_keys([reply.read_keys for reply in replies], limit),
+        _hot_keys([reply.written_keys for reply in replies], limit),
+        missing,
+    )
+
+
+def _hot_shards(replies: Iterable[HotReply]) -> tuple[HotShard, ...]:
+    reads, writes = Counter[int](), Counter[int]()
+    for reply in replies:
+        for shard, read_rate, write_rate in reply.shards:
+            reads[shard] += read_rate
+            writes[shard] += write_rate
+    order = sorted(reads, key=lambda shard: (-reads[shard] - writes[shard], shard))
+    return tuple([HotShard(at, reads[at] / RATE_SCALE, writes[at] / RATE_SCALE) for at in order])
+
+
+def _hot_keys(lists: Iterable[Iterable[tuple[bytes, int]]], limit: int) -> tuple[HotKey, ...]:
+    rates = Counter[bytes]()
+    for found in lists:
+        rates.update(dict(found))
+    return tuple([HotKey(key, rate / RATE_SCALE) for key, rate in rates.most_common(limit)])
+
+
+def _seconds(timeout: float) -> float:
+    seconds = seconds_of(timeout)
+    if not seconds > 0:
+        raise invalid_timeout_error(seconds)
+    return seconds
+
+
+async def _view(network: Network, seconds: float, *, refresh: bool = False) -> View:
+    backoff = Backoff(network.rng)
+    try:
+        async with asyncio.timeout(seconds):
+            while (view := await network.view(refresh, True)) is None:
+                network.outage()  # Start the diagnosis for a possible error message.
+                await asyncio.sleep(backoff.next())
+            return view
+    except TimeoutError:
+        trouble = network.outage() or "no node responded"
+        raise Unavailable(f"timed out fetching the shard configuration ({trouble})") from None
+
+
+def _reason(error: Exception) -> str:
+    """Describe a failed call in words that follow the node's name.
+
+    Raises:
+        NotAllowed, InvalidArgument: Every other node would reject the call too.
+    """
+    if not isinstance(error, Refused):
+        return "sent an invalid reply" if isinstance(error, BadAdmin) else "did not respond"
+    if denied := from_rpc_refusal(error):
+        raise denied from None
+    if error.code == "INVALID_ARGUMENT":
+        raise InvalidArgument(error.message) from None
+    return _TOO_OLD if error.code == "UNIMPLEMENTED" else f"rejected the request: {error.message}"

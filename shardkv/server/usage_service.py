@@ -1,0 +1,81 @@
+"""RPC handlers for size scans and traffic reports, for all groups on a node."""
+
+import asyncio
+
+from labrpc.errors import Refused
+from labrpc.transport import Transport
+from raft.types import GroupId
+from shardkv.errors import InvalidArgument
+from shardkv.protocol.admin import rpc_handler
+from shardkv.protocol.usage import (
+    HOT,
+    RATE_SCALE,
+    SCAN,
+    STEP_SHARDS_MAX,
+    HotReply,
+    HotRequest,
+    ScanReply,
+    ScanRequest,
+    check_options,
+    check_selection,
+)
+from shardkv.server.reads import ReplicaReads
+from shardkv.server.service import INVALID, StoreService
+from shardkv.server.size_scan import scan_step
+from shardkv.server.traffic_sampler import Traffic
+
+
+class UsageService:
+    """Serves the RPCs of `shardkv/protocol/usage.py`."""
+
+    def __init__(self, transport: Transport, service: StoreService) -> None:
+        self._service = service
+        transport.serve(SCAN, rpc_handler(ScanRequest, self.scan))
+        transport.serve(HOT, rpc_handler(HotRequest, self.hot))
+
+    async def scan(self, request: ScanRequest) -> ScanReply:
+        """Run one step of a scan after a read barrier, on the leader or a follower."""
+        try:
+            check_options(request.options)
+        except InvalidArgument as error:
+            raise Refused(INVALID, str(error)) from None
+        if not 1 <= len(request.cursors) <= STEP_SHARDS_MAX:
+            raise Refused(INVALID, f"a scan step must name 1 to {STEP_SHARDS_MAX} shards")
+        service = self._service
+        server = service.groups.get(GroupId(request.gid))
+        if server is None:
+            return ScanReply()
+        nshards = server.machine.nshards
+        if any(shard >= nshards for shard, _ in request.cursors):
+            raise Refused(INVALID, f"shard out of range: the shards are 0 to {nshards - 1}")
+        server.look_for(request.config_number)
+        if await ReplicaReads(server).confirm(stale=False, age_ms_max=0, marks=()) is not None:
+            return ScanReply()
+        begun = service.meter.clock()
+        reply = scan_step(server, request.options, request.cursors)
+        # Scans share the budget of shard transfers, which protects the node's clients.
+        await asyncio.sleep(service.pace.pay(service.meter.clock() - begun))
+        return reply
+
+    async def hot(self, request: HotRequest) -> HotReply:
+        """Report the traffic that this node has served, also for shards that have since left."""
+        try:
+            check_selection(*request)
+        except InvalidArgument as error:
+            raise Refused(INVALID, str(error)) from None
+        sampler = self._service.sampler
+
+        def keys(traffic: Traffic) -> tuple[tuple[bytes, int], ...]:
+            rates = sampler.key_rates(traffic, request.limit, request.prefix)
+            return tuple([(key, _scaled(rate)) for key, rate in rates])
+
+        reads, writes = sampler.shard_rates(sampler.reads), sampler.shard_rates(sampler.writes)
+        shards = [
+            (shard, _scaled(reads.get(shard, 0)), _scaled(writes.get(shard, 0)))
+            for shard in reads | writes
+        ]
+        return HotReply(tuple(shards), keys(sampler.reads), keys(sampler.writes))
+
+
+def _scaled(rate: float) -> int:
+    return round(rate * RATE_SCALE)
