@@ -114,7 +114,7 @@ export async function merge(key: Uint8Array, value: Uint8Array | null, seen: str
   await ask(`${at('/copies/', key)}?seen=${seen}`, how)
 }
 
-function keyOf(row: Row): Uint8Array {
+export function keyOf(row: { key?: string | undefined; key_base64?: string | undefined }): Uint8Array {
   return row.key_base64 === undefined ? bytesOf(row.key ?? '') : fromBase64(row.key_base64)
 }
 

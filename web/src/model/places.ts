@@ -2,7 +2,7 @@
 
 import { percentEncoded } from './bytes'
 
-export const VIEWS = { overview: 'Overview', shards: 'Shards', keys: 'Keys', events: 'Events' } as const
+export const VIEWS = { overview: 'Overview', shards: 'Shards', keys: 'Keys', usage: 'Usage', events: 'Events' } as const
 export type ViewName = keyof typeof VIEWS
 
 /** The content of the panel next to the key list. */

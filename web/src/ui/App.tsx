@@ -12,12 +12,14 @@ import { Shards } from './Shards'
 import { Leaving } from './Leaving'
 import { Login } from './Login'
 import { useKnown } from './store'
+import { Usage } from './Usage'
 import { useOpen, useView } from './views'
 
 const SHOWN: Record<ViewName, () => ReactNode> = {
   overview: Overview,
   shards: Shards,
   keys: Keys,
+  usage: Usage,
   events: Events,
 }
 

@@ -2,19 +2,21 @@ import { type CSSProperties, type KeyboardEvent, memo, useId, useRef, useState }
 import type { ShardDocument } from '../model/documents'
 import { plural } from '../model/format'
 import { moved } from '../model/grid'
+import type { Heat } from '../model/heat'
 import { groupColour, shardsByGroup } from '../model/view'
 import { GroupName } from './parts'
 import { useKnown } from './store'
 
-type Props = { label: string; selected?: number | null; onSelect?: (shard: number | null) => void }
+type Props = { label: string; selected?: number | null; onSelect?: (shard: number | null) => void; heat?: Heat | null }
 
 /**
  * Shows all shards as tiles colored by group. A migrating shard gradually fills with its destination's color.
+ * With `heat`, the tiles are colored by load or size instead.
  *
  * There can be about 1,000 tiles and an update every second. Tiles are therefore memoized, and keyboard focus is
  * tracked by a single `aria-activedescendant` attribute on the list.
  */
-export function ShardMap({ label, selected = null, onSelect }: Props) {
+export function ShardMap({ label, selected = null, onSelect, heat = null }: Props) {
   const shards = useKnown((state) => state.cluster!.shards)
   const active = useKnown((state) => state.moves.active)
   const moves = new Map(active.map((move) => [move.shard, move]))
@@ -51,6 +53,8 @@ export function ShardMap({ label, selected = null, onSelect }: Props) {
             shard={shard.shard}
             owner={shard.owner}
             phase={shard.phase}
+            level={heat?.tiles[shard.shard]?.level ?? null}
+            figure={heat?.tiles[shard.shard]?.figure ?? null}
             from={move?.from ?? null}
             share={move === undefined ? null : Math.round(move.share * 100)}
             here={chooses && at === shard.shard}
@@ -75,6 +79,8 @@ type TileProps = {
   shard: number
   owner: number | null
   phase: ShardDocument['phase']
+  level: number | null // null if tiles are colored by group
+  figure: string | null
   from: number | null
   share: number | null
   here: boolean
@@ -83,11 +89,11 @@ type TileProps = {
 }
 
 const Tile = memo(
-  function Tile({ id, shard, owner, phase, from, share, here, selected, choose }: TileProps) {
+  function Tile({ id, shard, owner, phase, level, figure, from, share, here, selected, choose }: TileProps) {
     const classes = [
       'tile',
-      groupColour(owner),
-      share !== null && 'tile-moving',
+      level === null ? groupColour(owner) : `heat${level}`,
+      share !== null && level === null && 'tile-moving',
       phase === 'unknown' && 'tile-unknown',
       choose !== null && 'tile-choice',
       here && 'tile-here',
@@ -95,9 +101,9 @@ const Tile = memo(
     const style = share === null ? undefined : ({ '--share': `${share}%` } as CSSProperties)
     const choosing = choose === null ? {} : { role: 'option', 'aria-selected': selected === true, onClick: () => choose(shard) }
     return (
-      <li id={id} className={classes.filter(Boolean).join(' ')} style={style} {...choosing}>
-        {from !== null && <span className={`tile-from ${groupColour(from)}`} />}
-        <span className="unseen">{nameOf({ shard, owner, phase }, from)}</span>
+      <li id={id} className={classes.filter(Boolean).join(' ')} style={style} title={figure ?? undefined} {...choosing}>
+        {from !== null && level === null && <span className={`tile-from ${groupColour(from)}`} />}
+        <span className="unseen">{nameOf({ shard, owner, phase }, from) + (figure === null ? '' : `, ${figure}`)}</span>
         <span className="tile-shard" aria-hidden="true">
           {shard}
         </span>
@@ -110,7 +116,7 @@ const Tile = memo(
   // Ignore `choose`: it is a new but equivalent function on every render.
   (before, after) => KEYS.every((key) => before[key] === after[key]),
 )
-const KEYS = ['id', 'shard', 'owner', 'phase', 'from', 'share', 'here', 'selected'] as const
+const KEYS = ['id', 'shard', 'owner', 'phase', 'level', 'figure', 'from', 'share', 'here', 'selected'] as const
 
 export function nameOf({ shard, owner, phase }: Pick<ShardDocument, 'shard' | 'owner' | 'phase'>, from: number | null): string {
   const name = `Shard ${shard}`

@@ -4,6 +4,7 @@ import type { ShardDocument } from '../model/documents'
 import { ranges } from '../model/format'
 import { shardsByGroup } from '../model/view'
 import { useActing } from './acting'
+import { type Coloring, ColoringToggles, HeatLegend, useHeat } from './Heat'
 import { MoveList, PastMoves } from './MoveList'
 import { GroupName, Panel, Scroller } from './parts'
 import { Legend, nameOf, ShardMap } from './ShardMap'
@@ -15,18 +16,20 @@ export function Shards() {
   const now = useKnown((state) => state.cluster)!
   const moves = useKnown((state) => state.moves)
   const [selected, select] = useState<number | null>(null)
+  const [coloring, setColoring] = useState<Coloring>('group')
+  const heat = useHeat(coloring, now.config.shards)
   const shard = selected === null ? undefined : now.shards[selected]
   return (
     <>
       <h1 className="unseen">Shards</h1>
       <div className="shards-view">
-        <Panel title={`${now.config.shards} shards, configuration ${now.config.number}`} id="map">
-          <ShardMap label="Shards by group: select one for details" selected={selected} onSelect={select} />
-          <Legend />
+        <Panel title={`${now.config.shards} shards, configuration ${now.config.number}`} id="map" aside={<ColoringToggles value={coloring} onChange={setColoring} />}>
+          <ShardMap label={`Shards by ${coloring}: select one for details`} selected={selected} onSelect={select} heat={heat.value} />
+          {coloring === 'group' ? <Legend /> : <HeatLegend heat={heat} />}
           {shard === undefined ? (
             <p className="soft small">Select a shard to see its location or move it.</p>
           ) : (
-            <Detail shard={shard} />
+            <Detail shard={shard} figure={heat.value?.tiles[shard.shard]?.figure} />
           )}
         </Panel>
         <div className="stack">
@@ -68,7 +71,7 @@ export function Shards() {
   )
 }
 
-function Detail({ shard }: { shard: ShardDocument }) {
+function Detail({ shard, figure }: { shard: ShardDocument; figure: string | undefined }) {
   const act = useActing()
   const move = useKnown((state) => state.moves.active.find((each) => each.shard === shard.shard))
   const live = useKnown((state) => state.connection.state === 'live')
@@ -77,6 +80,7 @@ function Detail({ shard }: { shard: ShardDocument }) {
       <div>
         <p>
           <strong>{nameOf(shard, move?.from ?? null)}</strong>
+          {figure !== undefined && `: ${figure}`}
         </p>
         <p className="soft small">
           {shard.holders.length === 0

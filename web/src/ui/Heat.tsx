@@ -1,0 +1,65 @@
+import { useMemo } from 'react'
+import { ToggleButton, ToggleButtonGroup } from 'react-aria-components'
+import { hot, usage } from '../api/usage'
+import { bytesOf } from '../model/bytes'
+import { type Heat, loadHeat, sizeHeat } from '../model/heat'
+import { type Load, type Report, TRAFFIC_MS, useReport } from './report'
+
+const COLORINGS = { group: 'Group', load: 'Load', size: 'Size' } as const
+export type Coloring = keyof typeof COLORINGS
+
+const ALL = new Uint8Array()
+
+/** Loads the colors of the shard map. Load is polled. Sizes need a scan, so they are measured once per selection. */
+export function useHeat(coloring: Coloring, shards: number): Report<Heat> {
+  const load = useMemo((): Load<Heat> | null => {
+    if (coloring === 'load') return async (signal) => loadHeat(await hot(ALL, 0, signal), shards)
+    if (coloring === 'size') return async (signal) => sizeHeat(await usage(ALL, bytesOf('/'), 0, signal))
+    return null
+  }, [coloring, shards])
+  return useReport(load, coloring === 'load' ? TRAFFIC_MS : null)
+}
+
+export function ColoringToggles({ value, onChange }: { value: Coloring; onChange: (value: Coloring) => void }) {
+  return (
+    <ToggleButtonGroup
+      className="toggles"
+      aria-label="Color shards by"
+      disallowEmptySelection
+      selectedKeys={[value]}
+      onSelectionChange={(keys) => onChange([...keys][0] as Coloring)}
+    >
+      {Object.entries(COLORINGS).map(([id, name]) => (
+        <ToggleButton key={id} id={id} className="toggle">
+          {name}
+        </ToggleButton>
+      ))}
+    </ToggleButtonGroup>
+  )
+}
+
+export function HeatLegend({ heat }: { heat: Report<Heat> }) {
+  if (heat.value === null) return <Pending error={heat.error} />
+  return (
+    <>
+      <ul className="legend" aria-label="Color scale">
+        {heat.value.labels.map((label, level) => (
+          <li key={level}>
+            <span className={`swatch heat${level}`} aria-hidden="true" />
+            {label}
+          </li>
+        ))}
+      </ul>
+      {heat.value.note !== '' && <p className="soft small">{heat.value.note}</p>}
+    </>
+  )
+}
+
+/** Stands in for a report that is still loading or has failed. */
+export function Pending({ error }: { error: string | null }) {
+  return (
+    <p className={error === null ? 'soft small' : 'wrong small'} role="status">
+      {error ?? 'Measuring…'}
+    </p>
+  )
+}
