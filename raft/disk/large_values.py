@@ -198,6 +198,7 @@ class LargeValues:
         self._loop: asyncio.AbstractEventLoop | None = None  # set once files are waiting
         self._removals: SimpleQueue[list[int] | None] = SimpleQueue()
         self._remover: Thread | None = None
+        self._removals_begun = self._removals_done = 0  # each is written by one thread
 
     # Methods for the writer thread. A value is stored in a file if it has at least `least` bytes or
     # starts with `MARK`.
@@ -343,6 +344,11 @@ class LargeValues:
             self._waiting.append((self._views_made, files))  # first, for `close_view` to see
             self._remove_unneeded()
 
+    @property
+    def is_removing(self) -> bool:
+        """Whether the background thread still has files to delete."""
+        return self._removals_done < self._removals_begun
+
     def _remove_unneeded(self) -> None:
         oldest = next(iter(tuple(self._views)), self._views_made + 1)
         while self._waiting and self._waiting[0][0] < oldest:
@@ -368,6 +374,7 @@ class LargeValues:
             name = f"leveldb-{self._directory.parent.name}-large"
             self._remover = Thread(target=self._unlink, name=name, daemon=True)
             self._remover.start()
+        self._removals_begun += 1
         self._removals.put(files)
 
     def _unlink(self) -> None:
@@ -375,6 +382,7 @@ class LargeValues:
             for number in files:
                 with contextlib.suppress(OSError):  # the next startup retries
                     self._file(number).unlink()
+            self._removals_done += 1
 
     def _hold(self, key: bytes, number: int, size: int) -> None:
         self.held[key] = number, size

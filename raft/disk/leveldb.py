@@ -1,7 +1,7 @@
 """The LevelDB adapter, with workarounds for observed data loss, crashes and slowdowns.
 
-`leveldb_files.py` and `leveldb_reclaim.py` contain further workarounds. Only these modules and
-`leveldb_rows.py` import plyvel.
+`leveldb_files.py`, `leveldb_reclaim.py` and `leveldb_space.py` contain further workarounds. Only
+these modules and `leveldb_rows.py` import plyvel.
 
 Data loss:
 
@@ -72,6 +72,7 @@ from raft.disk.leveldb_rows import (
     rows_between,
     rows_from,
 )
+from raft.disk.leveldb_space import DatabaseParts, DatabaseSpace
 from raft.disk.preallocation import RECORD_BYTES, WalPreallocator, newest_log
 from raft.disk.process import (
     OnFailure,
@@ -194,6 +195,8 @@ class LevelDB:
         self._behind = 0  # bytes queued for the writer thread
         self.relief: asyncio.Future[None] | None = None
         self._reclaimer = Reclaimer(path, self._db, self._worker, self._hand_over, self._job)
+        self.space: Final = self._make_space(options)
+        """Measures and frees the space of deleted rows."""
         self._gathered: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
         self._under_way: list[tuple[Sequence[Write], asyncio.Future[None]]] = []
         self._scheduled = False
@@ -209,6 +212,22 @@ class LevelDB:
         """The number of point reads served from the write buffer."""
         self.reads_of_tables = 0
         """The number of point reads that went to LevelDB."""
+
+    def _make_space(self, options: LevelDBOptions) -> DatabaseSpace:
+        return DatabaseSpace(
+            DatabaseParts(
+                self.path,
+                options,
+                self._db,
+                self._large,
+                self._worker,
+                self._reclaimer,
+                guarded=self._job,
+                hand_over=self._hand_over,
+                close_reader=self._close_reader,
+                flush=self.flush,
+            )
+        )
 
     # Opening
 
@@ -573,6 +592,7 @@ class LevelDB:
                     put(key, value)
         self._reclaimer.deletes += deletes
         large.settle()
+        self.space.written += size
         self._room.take(size)
         joined.write()
         large.ended()
@@ -600,6 +620,7 @@ class LevelDB:
         batch = self._buffer.freeze()
         if batch is not None:
             self._behind += size
+            self.space.written += size
             self._worker.submit(
                 lambda: self._job(lambda: self._tell(batch)),
                 lambda error: self._batch_finished(batch, size, error),

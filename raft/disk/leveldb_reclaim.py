@@ -110,9 +110,15 @@ class Reclaimer:
     def _tidy(self, lo: bytes, hi: bytes) -> None:
         if not self._closing:
             compact = partial(self._compact_piece, lo, hi)
-            self._compaction_worker().submit(lambda: self._guarded(compact), _ignore_result)
+            self.compaction_worker().submit(lambda: self._guarded(compact), _ignore_result)
 
-    def _compaction_worker(self) -> Worker:
+    @property
+    def is_closing(self) -> bool:
+        """Whether `close` was called, after which long jobs should end early."""
+        return self._closing
+
+    def compaction_worker(self) -> Worker:
+        """Return the thread for compactions, which is started on first use."""
         if self._tidier is None:
             self._tidier = Worker(f"leveldb-{self._path.name}-tidy")
         return self._tidier
@@ -149,7 +155,7 @@ class Reclaimer:
             if self._closing:
                 self._reclaiming = False
             else:
-                self._compaction_worker().submit(lambda: self._guarded(self._compact_all), done)
+                self.compaction_worker().submit(lambda: self._guarded(self._compact_all), done)
 
         self._writer.submit(lambda: None, begin)  # runs after the submitted batches
 

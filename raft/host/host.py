@@ -53,6 +53,8 @@ from raft.types import (
 log = logging.getLogger("raft.host")
 
 GARBAGE_ROWS_MAX: Final = 1_000
+GARBAGE_PAUSE_SECONDS: Final = 0.01
+"""Minimum pause between two batches of `Host.collect_garbage`."""
 REASONS_MAX: Final = 64
 """Maximum number of distinct reasons for which dropped frames are counted. Beyond it, undecodable
 frames are counted as "malformed".
@@ -543,6 +545,15 @@ class Host:
                 if self._loop.time() >= until:
                     break
                 await asyncio.sleep(0)
+
+    async def collect_garbage(self) -> None:
+        """Delete all garbage now, pausing after each batch for as long as the batch took."""
+        more = True
+        while more and not self._closed:
+            begun = self._loop.time()
+            more = self._log_store.sweep(GARBAGE_ROWS_MAX)
+            more = self._data_disk.relief is not None or self._clean_up() or more
+            await asyncio.sleep(max(self._loop.time() - begun, GARBAGE_PAUSE_SECONDS))
 
     def _clean_up(self) -> bool:
         """Delete one batch of each kind of garbage, and return whether more may remain."""

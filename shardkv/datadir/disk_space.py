@@ -159,14 +159,19 @@ class DatabaseSizes:
             return self._found
 
 
-def directory_bytes(directory: Path) -> int:
-    """Return the total size of the files under a directory, tolerating concurrent deletes."""
-    total = 0
-    for place, _, files in os.walk(directory):
-        for file in files:
-            with contextlib.suppress(FileNotFoundError):
-                total += (Path(place) / file).stat().st_size
-    return total
+def directory_bytes(*directories: Path) -> int:
+    """Return the total size of the files under directories, tolerating concurrent deletes.
+
+    A file with several hard links counts once.
+    """
+    sizes: dict[tuple[int, int], int] = {}
+    for directory in directories:
+        for place, _, files in os.walk(directory):
+            for file in files:
+                with contextlib.suppress(FileNotFoundError):
+                    found = (Path(place) / file).stat()
+                    sizes[found.st_dev, found.st_ino] = found.st_size
+    return sum(sizes.values())
 
 
 def make_ballast(directory: Path, size: int, space: DiskUsage, percent_min: float) -> int:

@@ -44,6 +44,7 @@ from raft.errors import DataInUse, DataUnusable
 from raft.types import NodeId
 from shardkv.datadir import access_file, cluster_file, location_check, node_secret, shard_count
 from shardkv.datadir.cluster_file import replace_file, sync_directory
+from shardkv.datadir.disk_space import directory_bytes
 from shardkv.limits import SHARDS_DEFAULT
 from shardkv.settings import sources, table, values
 from shardkv.settings.sources import SETTINGS_FILE as SETTINGS_FILE
@@ -422,6 +423,10 @@ class NodeDatabases:
     data_disk: LevelDB
     log_store: LogStore
     promises: PromiseFiles
+
+    async def disk_bytes(self) -> int:
+        """Return the current size of both databases' files."""
+        return await asyncio.to_thread(directory_bytes, self.log_disk.path, self.data_disk.path)
 
     async def close(self) -> None:
         """Write the final promise and close both databases. No operation may be in flight.

@@ -41,6 +41,7 @@ from shardkv.datadir.reopen_reserve import ReopenReserve
 from shardkv.errors import DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
 from shardkv.node.assembly import GroupServices
+from shardkv.node.compaction import Compactor
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.server.group import GroupServer
 from shardkv.server.node_services import NodeServices, always
@@ -208,6 +209,10 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
             roomy = ReopenReserve(directory, lambda: disk_usage(directory), clock)
             storage = _Storage(identity, databases.log_store, databases.data_disk, nshards, roomy)
             clerk = await _start(storage, timeout, end, closing)
+            assert end.host is not None
+            compactor = Compactor.of(end.host, databases)
+            closing.push_async_callback(compactor.close)
+            compactor.start()
         yield clerk
     finally:
         await run_shielded(closing.aclose())  # a half-closed store could not be reopened

@@ -14,6 +14,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.datadir import node_directory, shard_count
 from shardkv.node.admin_service import AdminService
 from shardkv.node.assembly import GroupServices
+from shardkv.node.compaction import Compactor
 from shardkv.node.duplicate_nodes import DuplicateNodeDetector
 from shardkv.node.event_log import EventRecorder
 from shardkv.node.maintenance import Maintenance
@@ -56,6 +57,7 @@ class Components:
     databases: node_directory.NodeDatabases | None = None
     replicas: ReplicaLayer | None = None
     background: BackgroundServices | None = None
+    compactor: Compactor | None = None
     clerk: Clerk | None = None
     event_recorder: EventRecorder | None = None
 

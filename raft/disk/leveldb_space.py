@@ -1,0 +1,211 @@
+"""Measures and frees the dead space of one LevelDB database, off the event loop.
+
+`shardkv/node/compaction.py` decides when to call this. Surveys and compactions run on the
+database's compaction thread, so neither the event loop nor the writer thread waits for them.
+"""
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from time import thread_time
+from typing import Final, NamedTuple, TypeVar
+
+import plyvel
+
+from raft.disk import dead_space
+from raft.disk.dead_space import Piece, Row, Table
+from raft.disk.large_values import LargeValues
+from raft.disk.leveldb_files import SET_ASIDE
+from raft.disk.leveldb_options import MIB, LevelDBOptions
+from raft.disk.leveldb_reclaim import Reclaimer
+from raft.disk.leveldb_rows import BEYOND
+from raft.disk.worker import Job, Worker, settle
+from raft.errors import RaftError
+
+SPARE_BYTES: Final = 16 * MIB
+"""Free space that a compaction leaves for the writes that arrive while it runs."""
+UNLINK_POLL_SECONDS: Final = 0.01
+
+T = TypeVar("T")
+
+
+class CompactionDeferred(RaftError):
+    """A compaction would be useless or could fill the disk now. The message says why."""
+
+
+class Survey(NamedTuple):
+    """The pieces of a database in key order, and the CPU time that it took to measure them."""
+
+    pieces: Sequence[Piece]
+    cpu_seconds: float
+
+
+class DatabaseParts(NamedTuple):
+    """The internals of a `LevelDB` that `DatabaseSpace` works with."""
+
+    path: Path
+    options: LevelDBOptions
+    db: "plyvel.DB"
+    large: LargeValues
+    writer: Worker
+    reclaimer: Reclaimer
+    guarded: Callable[[Job], None]
+    """Runs a job on a thread, and fails the database if the job fails."""
+    hand_over: Callable[[], None]
+    close_reader: Callable[[], None]
+    flush: Callable[[], Awaitable[None]]
+
+
+class DatabaseSpace:
+    """The disk space of one database. Cancel all calls before closing the database."""
+
+    def __init__(self, parts: DatabaseParts) -> None:
+        self._parts = parts
+        self._size = parts.reclaimer.size
+        self.written = 0
+        """The approximate number of bytes passed to LevelDB since the database was opened."""
+
+    @property
+    def obsolete_bytes(self) -> int:
+        """The size of the large-value files that the next flush deletes."""
+        return self._parts.large.dead_bytes
+
+    async def catch_up(self) -> None:
+        """Pass the buffered writes to LevelDB, so that measurements include them."""
+        self._parts.hand_over()
+        await self._run(self._parts.writer, lambda: None)
+
+    async def flush(self) -> None:
+        """Replace the WAL file by a table, and delete the files that are no longer needed.
+
+        LevelDB deletes a compacted table only after a flush or compaction during which no iterator
+        refers to it, so the iterator for point reads is closed first.
+        """
+        parts = self._parts
+        parts.close_reader()
+        if parts.large.dead_bytes:
+            await parts.flush()  # only this kind of flush releases large-value files
+        else:  # not on the writer thread, where it would delay the fsyncs of the Raft log
+            await self._in_background(partial(parts.db.compact_range, start=BEYOND, stop=BEYOND))
+        while parts.large.is_removing:  # noqa: ASYNC110 - the thread does not notify the loop
+            await asyncio.sleep(UNLINK_POLL_SECONDS)
+
+    async def discard_old_wal(self) -> None:
+        """Delete the untrusted WAL files that were set aside at startup. Nothing reads them."""
+        aside = self._parts.path / SET_ASIDE
+
+        def discard() -> None:
+            for file in aside.glob("*.log"):
+                file.unlink(missing_ok=True)
+
+        await self._run(self._parts.writer, discard)
+
+    async def survey(self) -> Survey:
+        """Estimate the dead space of every piece of the tables."""
+        return await self._in_background(self._survey)
+
+    async def compact(self, piece: Piece) -> int:
+        """Rewrite a piece without its dead rows, and return by how many bytes the tables shrank.
+
+        Call `flush` after the last piece.
+
+        Raises:
+            CompactionDeferred: A snapshot is open, or the disk has too little free space.
+        """
+        parts, lo, hi = self._parts, piece.starts[0], piece.end
+        if parts.reclaimer.snapshots:
+            raise CompactionDeferred(
+                "a backup, snapshot transfer or replica check still reads the old data; retry "
+                "when it has finished"
+            )
+        if missing := await self._in_background(partial(self._missing_bytes, piece)):
+            raise CompactionDeferred(
+                f"compaction needs {-(-missing // MIB)} MiB more free disk space for temporary "
+                "files; free some space and retry"
+            )
+        await self._run(parts.writer, partial(self._rewrite, piece.starts))
+        parts.close_reader()
+
+        def compact() -> int:
+            parts.db.compact_range(start=BEYOND, stop=BEYOND)  # a flush, which adds a table
+            before = self._size(b"", BEYOND)  # a table may extend far beyond the piece
+            parts.db.compact_range(start=lo, stop=hi)
+            return max(0, before - self._size(b"", BEYOND))
+
+        return await self._in_background(compact)
+
+    def _missing_bytes(self, piece: Piece) -> int:
+        path = self._parts.path
+        needed = dead_space.bytes_to_compact(piece, self._tables()) + SPARE_BYTES
+        for wal in path.glob("*.log"):  # a compaction starts with a flush
+            with contextlib.suppress(FileNotFoundError):
+                needed += wal.stat().st_size
+        return max(0, needed - shutil.disk_usage(path).free)
+
+    def _rewrite(self, keys: Sequence[bytes]) -> None:
+        """Write the current state of `keys` again, so that their tables get compacted.
+
+        LevelDB rewrites a table of the deepest level only to merge a newer row into it. A table
+        that holds both rows and their tombstones would otherwise stay forever.
+
+        Invariant: this changes no row. It runs on the writer thread, so no other write can come
+        between the read and the write. It is synced because a trusted WAL requires that.
+        """
+        db = self._parts.db
+        batch = db.write_batch(sync=True)
+        for key in keys:
+            value = db.get(key, None, verify_checksums=True, fill_cache=False)
+            if value is None:
+                batch.delete(key)
+            else:
+                batch.put(key, value)
+        batch.write()
+
+    def _tables(self) -> list[Table]:
+        return dead_space.parse_tables(self._parts.db.get_property(b"leveldb.sstables") or b"")
+
+    def _survey(self) -> Survey:
+        parts, begun = self._parts, thread_time()
+        stored = partial(
+            dead_space.stored_bytes,
+            block_bytes=parts.options.block_bytes,
+            compressed=parts.options.compression is not None,
+        )
+        found = []
+        raw = parts.db.raw_iterator(verify_checksums=True, fill_cache=False)
+        try:
+            raw.seek_to_first()
+            for lo, hi, held in dead_space.segments(self._tables(), self._size):
+                if parts.reclaimer.is_closing:
+                    break
+                dead = dead_space.dead_bytes(lo, held, _advance(raw, lo, hi), self._size, stored)
+                found.append(Piece((lo,), hi, held, dead))
+        finally:
+            raw.close()
+        return Survey(dead_space.join_pieces(found), thread_time() - begun)
+
+    async def _in_background(self, work: Callable[[], T]) -> T:
+        return await self._run(self._parts.reclaimer.compaction_worker(), work)
+
+    async def _run(self, thread: Worker, work: Callable[[], T]) -> T:
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        results: list[T] = []
+        job = partial(self._parts.guarded, lambda: results.append(work()))
+        thread.submit(job, partial(settle, done))
+        await done
+        return results[0]
+
+
+def _advance(raw: "plyvel.RawIterator", lo: bytes, hi: bytes) -> Iterator[Row]:
+    """Yield the rows of a range that follows the iterator's previous range.
+
+    The iterator never seeks backward, so it skips a long run of tombstones only once.
+    """
+    if raw.valid() and raw.key() < lo:
+        raw.seek(lo)
+    while raw.valid() and (row := raw.item())[0] < hi:
+        yield row
+        raw.next()

@@ -1,0 +1,256 @@
+"""Frees the disk space of deleted data, automatically and on request.
+
+Deleted data stays on disk in four places: the Raft log, LevelDB's WAL files, its tables, and
+large-value files. LevelDB and the host clean these up only as a side effect of further writes. This
+service does it when those writes do not come. Every node runs it for its own disk, whatever the
+roles of its replicas, and nothing is replicated. `compaction_policy.py` has the schedule.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from labrpc.errors import Refused
+from labrpc.transport import Transport
+from raft.disk.dead_space import Piece
+from raft.disk.leveldb_space import CompactionDeferred, Survey
+from raft.errors import StorageFailed
+from raft.host.background import cancel_and_wait, start_supervised_task
+from raft.host.host import Host
+from raft.host.log_trimming import LogTrimmer
+from shardkv.datadir.node_directory import DATA_DATABASE, LOG_DATABASE, NodeDatabases
+from shardkv.node.compaction_policy import CHECK_SECONDS, CompactionPolicy
+from shardkv.protocol.admin import Nothing, rpc_handler
+from shardkv.protocol.compaction import COMPACT, Compacted
+
+log = logging.getLogger("shardkv.compaction")
+
+GARBAGE_SECONDS: Final = 60.0
+"""How long a request waits for the rows of moved shards and removed replicas to be deleted."""
+
+
+class Space(Protocol):
+    """The disk space of one database. See `raft.disk.leveldb_space.DatabaseSpace`."""
+
+    written: int
+
+    @property
+    def obsolete_bytes(self) -> int: ...
+
+    async def catch_up(self) -> None: ...
+
+    async def flush(self) -> None: ...
+
+    async def discard_old_wal(self) -> None: ...
+
+    async def survey(self) -> Survey: ...
+
+    async def compact(self, piece: Piece) -> int: ...
+
+
+@dataclass(slots=True)
+class Database:
+    """A database with its schedule and its metrics."""
+
+    space: Space
+    policy: CompactionPolicy = field(default_factory=CompactionPolicy)
+    dead_bytes: int = 0
+    """The estimated dead space in the tables."""
+    compactions: int = 0
+    freed_bytes: int = 0
+    seconds: float = 0.0
+    deferred: str = ""
+    """Why the last compaction stopped early, or "" if it did not."""
+
+
+class Compactor:
+    """Runs all compactions of a node in one task, from `start` until `close`.
+
+    Args:
+        spaces: The databases by name.
+        trim_logs: Trims the Raft logs of idle groups, or of all groups if its argument is true.
+        collect_garbage: Deletes the rows that no replica needs.
+        measure: Returns the disk usage of the databases in bytes.
+    """
+
+    def __init__(
+        self,
+        spaces: Mapping[str, Space],
+        trim_logs: Callable[[bool], Awaitable[None]],
+        collect_garbage: Callable[[], Awaitable[None]],
+        measure: Callable[[], Awaitable[int]],
+    ) -> None:
+        self.databases = {name: Database(space) for name, space in spaces.items()}
+        self._trim_logs = trim_logs
+        self._collect_garbage = collect_garbage
+        self._measure = measure
+        self._clock = asyncio.get_running_loop().time
+        self._requests: list[asyncio.Future[Compacted | str]] = []  # a string says why it failed
+        self._requested = asyncio.Event()
+        self._stopped_because = ""
+        self._old_wal = True
+        self._task: asyncio.Task[None] | None = None
+
+    @classmethod
+    def of(cls, host: Host, databases: NodeDatabases) -> "Compactor":
+        """Return the compactor for a node's replicas and databases."""
+        trimmer = LogTrimmer(host.replicas, databases.log_store, databases.data_disk.flush)
+        spaces = {DATA_DATABASE: databases.data_disk.space, LOG_DATABASE: databases.log_disk.space}
+        return cls(
+            spaces,
+            lambda busy: trimmer.trim(busy_too=busy),
+            host.collect_garbage,
+            databases.disk_bytes,
+        )
+
+    def serve(self, transport: Transport) -> None:
+        """Register the RPC handler on `transport`."""
+        transport.serve(COMPACT, rpc_handler(Nothing, lambda _: self.compact()))
+
+    def start(self) -> None:
+        self._task = start_supervised_task(
+            self._run, "compaction failed, so deleted data keeps its disk space"
+        )
+
+    async def close(self) -> None:
+        """Stop compacting. The databases wait for the current piece when they are closed."""
+        self._stop("it is shutting down")
+        await cancel_and_wait(self._task)
+
+    async def compact(self) -> Compacted:
+        """Compact everything now. Requests that arrive during one compaction share the next one.
+
+        Raises:
+            Refused: The node is shutting down, or the compaction failed.
+        """
+        outcome: Compacted | str = self._stopped_because
+        if not outcome:
+            request = asyncio.get_running_loop().create_future()
+            self._requests.append(request)
+            self._requested.set()
+            outcome = await request
+        if isinstance(outcome, str):
+            raise Refused("UNAVAILABLE", f"the node did not finish compacting: {outcome}")
+        return outcome
+
+    def _stop(self, because: str) -> None:
+        self._stopped_because = because
+        _answer(self._requests, because)
+
+    async def _run(self) -> None:
+        try:
+            while True:
+                await self._sleep(CHECK_SECONDS)
+                await (self._serve_requests() if self._requested.is_set() else self._check())
+        except StorageFailed:  # the database has reported it, and accepts no more work
+            self._stop("its storage failed")
+
+    async def _sleep(self, seconds: float) -> None:
+        """Wait for `seconds`, or until there is a request."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._requested.wait()
+
+    async def _check(self) -> None:
+        await self._discard_old_wal()
+        await self._trim_logs(False)
+        for name, database in self.databases.items():
+            space, policy = database.space, database.policy
+            await space.catch_up()
+            policy.observe(space.written)
+            if policy.wants_flush(self._clock(), space.obsolete_bytes):
+                await space.flush()
+                policy.flushed(self._clock())
+            if policy.wants_survey(self._clock()):
+                survey = await self._survey(database)
+                if pieces := policy.choose(self._clock(), *survey):
+                    await self._compact(name, pieces, requested=False)
+                else:
+                    database.deferred = ""
+
+    async def _serve_requests(self) -> None:
+        requests, self._requests = self._requests, []
+        self._requested.clear()
+        try:
+            _answer(requests, await self._compact_everything())
+        finally:
+            _answer(requests, self._stopped_because or "an error occurred; see its log")
+
+    async def _compact_everything(self) -> Compacted:
+        before, incomplete = await self._measure(), ""
+        await self._discard_old_wal()
+        await self._trim_logs(True)
+        try:
+            async with asyncio.timeout(GARBAGE_SECONDS):
+                await self._collect_garbage()
+        except TimeoutError:
+            incomplete = "moved shards or removed replicas are still being deleted; retry later"
+        for name, database in self.databases.items():
+            await database.space.catch_up()
+            await database.space.flush()
+            await self._compact(name, (await self._survey(database)).pieces, requested=True)
+            incomplete = incomplete or database.deferred
+        return Compacted(before, await self._measure(), incomplete)
+
+    async def _discard_old_wal(self) -> None:
+        if self._old_wal:
+            for database in self.databases.values():
+                await database.space.discard_old_wal()
+            self._old_wal = False
+
+    async def _survey(self, database: Database) -> Survey:
+        survey = await database.space.survey()
+        database.dead_bytes = sum(piece.dead for piece in survey.pieces)
+        return survey
+
+    async def _compact(self, name: str, pieces: Sequence[Piece], *, requested: bool) -> None:
+        """Compact pieces one at a time.
+
+        An automatic compaction rests after each piece for as long as the piece took, because
+        LevelDB has only one thread for the flushes and compactions of both databases. It also gives
+        way to a request.
+        """
+        database = self.databases[name]
+        expected = freed = done = 0
+        seconds, deferred = 0.0, ""
+        for piece in pieces:
+            if not requested and self._requested.is_set():
+                break
+            begun = self._clock()
+            try:
+                shrunk = await database.space.compact(piece)
+            except CompactionDeferred as reason:  # a smaller piece may still fit
+                deferred = str(reason)
+                continue
+            took = self._clock() - begun
+            done, expected, freed = done + 1, expected + piece.dead, freed + shrunk
+            seconds += took
+            database.dead_bytes -= piece.dead
+            if not requested:
+                await self._sleep(took)
+        if deferred and not database.deferred:
+            log.info("compaction postponed: %s", deferred, extra={"database": name})
+        database.deferred = deferred
+        if done < len(pieces):
+            database.policy.deferred()
+        if done:
+            await database.space.flush()
+            database.policy.flushed(self._clock())
+            if not requested:
+                database.policy.compacted(self._clock(), seconds, expected, freed)
+            database.compactions += 1
+            database.freed_bytes += freed
+            database.seconds += seconds
+            facts = {"database": name, "freed_bytes": freed, "seconds": f"{seconds:.2f}"}
+            log.info("compacted", extra=facts)
+
+
+def _answer(
+    requests: "Sequence[asyncio.Future[Compacted | str]]", outcome: Compacted | str
+) -> None:
+    for request in requests:
+        if not request.done():
+            request.set_result(outcome)

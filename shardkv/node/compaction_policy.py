@@ -1,0 +1,102 @@
+"""Decides when a database is flushed, surveyed and compacted. The caller passes in the time."""
+
+from collections.abc import Sequence
+from math import inf
+from typing import Final
+
+from raft.disk.dead_space import Piece
+from shardkv.limits import MIB
+
+CHECK_SECONDS: Final = 10.0
+QUIET_BYTES: Final = 64 * 1024
+"""A database is quiet if less than this was written between two checks."""
+WAL_BYTES_MIN: Final = 4 * MIB
+"""A quiet database is flushed after this much was written. A busy one flushes by itself."""
+OBSOLETE_BYTES_MIN: Final = MIB
+OBSOLETE_SECONDS: Final = 60.0
+"""A busy database is flushed at most this often to delete obsolete large-value files."""
+DEAD_SHARE_MIN: Final = 1 / 3
+"""A piece is compacted if this much of it is dead, so at most two bytes are written to free one."""
+DEAD_BYTES_MIN: Final = 2 * MIB
+"""Nothing is compacted unless those pieces have this much dead space together."""
+SURVEY_SHARE: Final = 0.01
+"""The fraction of one core that surveys may use."""
+COMPACTION_SHARE: Final = 0.05
+"""The fraction of the time that compactions may run if new dead space keeps appearing."""
+PAUSE_SECONDS_MAX: Final = 600.0
+"""The longest pause that those two fractions can impose."""
+FUTILE_SHARE: Final = 0.25
+"""A compaction was futile if it freed less than this fraction of the estimate."""
+BACKOFF_SECONDS: Final = 120.0
+BACKOFF_SECONDS_MAX: Final = 7 * 24 * 3600.0
+
+
+class CompactionPolicy:
+    """The schedule of one database. Call `observe` at every check, before the other methods."""
+
+    def __init__(self) -> None:
+        self._written = 0
+        self._quiet = False
+        self._flushed_written = 0
+        self._flushed_at = -inf
+        self._changed = True  # an earlier process may have left dead space
+        self._survey_from = -inf
+        self._futile_bytes = 0
+        self._futile_until = -inf
+        self._held_back = False  # whether the backoff prevented a compaction
+        self._backoff = BACKOFF_SECONDS
+
+    def observe(self, written: int) -> None:
+        """Record the total number of bytes written to the database."""
+        self._quiet = written - self._written < QUIET_BYTES
+        self._changed = self._changed or written != self._written
+        self._written = written
+
+    def wants_flush(self, now: float, obsolete_bytes: int) -> bool:
+        """Return whether a flush would free enough space in the WAL or in large-value files."""
+        if obsolete_bytes >= OBSOLETE_BYTES_MIN:
+            return self._quiet or now >= self._flushed_at + OBSOLETE_SECONDS
+        return self._quiet and self._written - self._flushed_written >= WAL_BYTES_MIN
+
+    def flushed(self, now: float) -> None:
+        """Record a flush. It may have moved dead rows from the WAL into a table."""
+        self._flushed_written, self._flushed_at, self._changed = self._written, now, True
+
+    def wants_survey(self, now: float) -> bool:
+        """Return whether the dead space may have changed and may be measured again."""
+        is_due = self._changed or (self._held_back and now >= self._futile_until)
+        return is_due and now >= self._survey_from
+
+    def choose(self, now: float, pieces: Sequence[Piece], cpu_seconds: float) -> list[Piece]:
+        """Record a survey, and return the pieces to compact, with the least live data first."""
+        self._changed = self._held_back = False
+        self._pause(now, cpu_seconds / SURVEY_SHARE)
+        chosen = [one for one in pieces if one.dead and one.dead >= one.size * DEAD_SHARE_MIN]
+        dead = sum(piece.dead for piece in chosen)
+        if dead < DEAD_BYTES_MIN:
+            return []
+        if now < self._futile_until and dead < 2 * self._futile_bytes:
+            self._held_back = True
+            return []
+        return sorted(chosen, key=lambda piece: piece.size - piece.dead)
+
+    def deferred(self) -> None:
+        """Record that chosen pieces were left, so that they are retried even without writes."""
+        self._changed = True
+
+    def compacted(self, now: float, seconds: float, expected: int, freed: int) -> None:
+        """Record a compaction.
+
+        An estimate can be wrong, for example after a change of the `compression` setting. To avoid
+        rewriting the same tables again and again, a futile compaction is repeated only after an
+        exponential backoff, or when the estimate has doubled.
+        """
+        self._pause(now, seconds / COMPACTION_SHARE)
+        if freed < expected * FUTILE_SHARE:
+            self._futile_bytes, self._futile_until = expected, now + self._backoff
+            self._backoff = min(4 * self._backoff, BACKOFF_SECONDS_MAX)
+        else:
+            self._futile_until, self._backoff = -inf, BACKOFF_SECONDS
+
+    def _pause(self, now: float, seconds: float) -> None:
+        self._survey_from = max(self._survey_from, now + min(seconds, PAUSE_SECONDS_MAX))

@@ -1,0 +1,211 @@
+"""Tests for the compaction schedule, in virtual time and on a model of a database's space."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from labrpc.errors import Refused
+from labrpc.sim.loop import run
+from raft.disk.dead_space import Piece
+from raft.disk.leveldb_space import CompactionDeferred, Survey
+from raft.errors import StorageFailed
+from shardkv.limits import MIB
+from shardkv.node.compaction import Compactor
+from shardkv.node.compaction_policy import CHECK_SECONDS, COMPACTION_SHARE, SURVEY_SHARE
+
+PIECE = 16 * MIB
+MINUTE, HOUR, DAY = 60, 3600, 24 * 3600
+
+
+class ModelSpace:
+    """A database of 100 pieces, each of which takes a second to compact."""
+
+    def __init__(self) -> None:
+        self.written = self.obsolete_bytes = 0
+        self.sizes, self.dead = [PIECE] * 100, [0] * 100
+        self.flushes = self.surveys = 0
+        self.compacted: list[int] = []
+        self.survey_seconds = 0.0
+        self.overestimates = False
+        self.error: Exception | None = None
+
+    def delete(self, piece: int, size: int) -> None:
+        self.dead[piece] += size
+        self.written += 100
+
+    async def catch_up(self) -> None: ...
+
+    async def discard_old_wal(self) -> None: ...
+
+    async def flush(self) -> None:
+        self.flushes += 1
+        self.obsolete_bytes = 0
+
+    async def survey(self) -> Survey:
+        self.surveys += 1
+        pairs = enumerate(zip(self.sizes, self.dead, strict=True))
+        return Survey([Piece((bytes([n]),), b"", *pair) for n, pair in pairs], self.survey_seconds)
+
+    async def compact(self, piece: Piece) -> int:
+        if self.error is not None:
+            raise self.error
+        number = piece.starts[0][0]
+        self.compacted.append(number)
+        await asyncio.sleep(1)
+        freed = 0 if self.overestimates else self.dead[number]
+        self.sizes[number] -= freed
+        self.dead[number] -= freed
+        return freed
+
+
+def scenario(test: Callable[[ModelSpace, Compactor], Awaitable[None]]) -> Callable[[], None]:
+    """Turn a coroutine function into a test that runs it beside a started compactor."""
+
+    async def nothing(*_: object) -> None: ...
+
+    async def main() -> None:
+        space = ModelSpace()
+
+        async def measure() -> int:
+            return sum(space.sizes)
+
+        compactor = Compactor({"data": space}, nothing, nothing, measure)
+        compactor.start()
+        await test(space, compactor)
+        await compactor.close()
+
+    return lambda: run(main())
+
+
+@scenario
+async def test_an_idle_store_is_surveyed_once_and_never_rewritten(
+    space: ModelSpace, _: Compactor
+) -> None:
+    await asyncio.sleep(HOUR)
+    assert (space.surveys, space.flushes, space.compacted) == (1, 0, [])
+
+
+@scenario
+async def test_dead_space_from_before_a_restart_is_freed_without_a_write(
+    space: ModelSpace, compactor: Compactor
+) -> None:
+    space.dead[3], space.dead[7] = PIECE // 2, PIECE
+    await asyncio.sleep(MINUTE)
+    assert space.compacted == [7, 3]
+    database = compactor.databases["data"]
+    assert (database.dead_bytes, database.freed_bytes) == (0, PIECE + PIECE // 2)
+    surveys = space.surveys
+    await asyncio.sleep(HOUR)
+    assert (space.surveys, space.compacted) == (surveys, [7, 3])
+
+
+@scenario
+async def test_a_few_deletes_everywhere_rewrite_nothing(space: ModelSpace, _: Compactor) -> None:
+    for piece in range(100):
+        space.delete(piece, PIECE // 10)
+        await asyncio.sleep(CHECK_SECONDS)
+    assert space.compacted == []
+    space.delete(5, PIECE // 2)
+    await asyncio.sleep(MINUTE)
+    assert space.compacted == [5]
+
+
+@scenario
+async def test_steady_churn_is_limited_to_a_share_of_the_time(
+    space: ModelSpace, _: Compactor
+) -> None:
+    for _second in range(HOUR):
+        space.sizes[:5], space.dead[:5] = [PIECE] * 5, [PIECE // 2] * 5
+        space.written += MIB
+        await asyncio.sleep(1)
+    assert HOUR * COMPACTION_SHARE / 2 < len(space.compacted) <= HOUR * COMPACTION_SHARE
+
+
+@scenario
+async def test_surveys_are_limited_and_a_busy_store_is_not_flushed(
+    space: ModelSpace, _: Compactor
+) -> None:
+    space.survey_seconds = 2.0
+    for _second in range(HOUR):
+        space.written += MIB
+        await asyncio.sleep(1)
+    assert 10 < space.surveys <= HOUR * SURVEY_SHARE / 2
+    assert space.flushes == 0
+    await asyncio.sleep(HOUR)
+    assert space.flushes == 1
+
+
+@scenario
+async def test_a_busy_store_deletes_obsolete_files_once_a_minute(
+    space: ModelSpace, _: Compactor
+) -> None:
+    for _second in range(10 * MINUTE):
+        space.written += MIB
+        space.obsolete_bytes += MIB
+        await asyncio.sleep(1)
+    assert space.flushes == 10
+
+
+@scenario
+async def test_a_wrong_estimate_backs_off_but_real_deletes_do_not_wait(
+    space: ModelSpace, _: Compactor
+) -> None:
+    space.overestimates = True
+    space.delete(0, PIECE // 2)
+    await asyncio.sleep(DAY / 4)
+    assert 2 < len(space.compacted) <= 5
+    space.overestimates = False
+    space.delete(1, PIECE)
+    await asyncio.sleep(MINUTE)
+    assert 1 in space.compacted
+
+
+@scenario
+async def test_a_deferred_compaction_is_reported_and_retried(
+    space: ModelSpace, compactor: Compactor
+) -> None:
+    space.error = CompactionDeferred("no free space")
+    space.delete(0, PIECE)
+    await asyncio.sleep(MINUTE)
+    assert (await compactor.compact()).incomplete == "no free space"
+    assert space.compacted == []
+    space.error = None
+    await asyncio.sleep(MINUTE)
+    assert (space.compacted, compactor.databases["data"].deferred) == ([0], "")
+
+
+@scenario
+async def test_requests_share_one_pass_that_outlives_a_caller(
+    space: ModelSpace, compactor: Compactor
+) -> None:
+    space.delete(9, 1000)
+    impatient, patient = (asyncio.ensure_future(compactor.compact()) for _ in range(2))
+    await asyncio.sleep(5)
+    impatient.cancel()
+    assert (await patient).freed == 1000
+    assert space.compacted == list(range(100))
+
+
+@scenario
+async def test_shutdown_ends_a_request_at_once(space: ModelSpace, compactor: Compactor) -> None:
+    running = asyncio.ensure_future(compactor.compact())
+    await asyncio.sleep(2.5)
+    waiting = asyncio.ensure_future(compactor.compact())
+    await asyncio.sleep(0)
+    await compactor.close()
+    for request in (running, waiting, compactor.compact()):
+        with pytest.raises(Refused, match="shutting down"):
+            await request
+    await asyncio.sleep(MINUTE)
+    assert len(space.compacted) == 3
+
+
+@scenario
+async def test_a_storage_failure_stops_compaction(space: ModelSpace, compactor: Compactor) -> None:
+    space.error = StorageFailed("the disk is broken")
+    for _ in range(2):
+        with pytest.raises(Refused):
+            await compactor.compact()
+    await asyncio.sleep(HOUR)
+    assert space.surveys == 1
