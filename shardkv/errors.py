@@ -83,14 +83,21 @@ class ShardKVError(Exception):
             retries.
         operation: The zero-based index of the operation in a batch or transaction that caused the
             error, or None. If it is set, none of the operations was applied.
+        deleted: The number of keys that `delete_prefix`, `delete_range` or `delete_many` had
+            deleted before it failed, or None. The rest of the error describes only the step that
+            failed. After `OutcomeUnknown`, more keys may have been deleted.
     """
 
     retriable = False
     config_is_stale = False
     operation: int | None = None
+    deleted: int | None = None
 
     def __str__(self) -> str:
         text = super().__str__()
+        if self.deleted:
+            keys = "1 key" if self.deleted == 1 else f"{self.deleted} keys"
+            return f"deleted {keys}, but another step failed: {text}"
         return (
             text if self.operation is None else f"operation {self.operation} of the batch: {text}"
         )

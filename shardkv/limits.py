@@ -82,6 +82,10 @@ EXPIRE_KEYS_MAX: Final = 256
 PROLONG_KEYS_MAX: Final = 128
 """Maximum number of keys in one renewal command."""
 
+# Range deletes
+DELETE_KEYS_MAX: Final = 1024
+"""Maximum number of keys that one step of a range delete may examine."""
+
 # Placement
 SHARDS_DEFAULT: Final = 64
 SLOTS: Final = 16384

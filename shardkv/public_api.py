@@ -14,6 +14,7 @@ from shardkv import aio
 _STORE: Final = (
     *("get", "get_row", "get_many", "put", "put_many", "append", "delete", "batch"),
     *("list", "list_page", "count", "shards_of", "session"),
+    *("delete_many", "delete_prefix", "delete_range"),
     *("txn", "add", "transact", "snapshot"),
     *("get_with_ttl", "get_living", "remaining", "expire", "persist", "renew"),
     *("usage", "hot"),

@@ -58,6 +58,7 @@ from shardkv.protocol.commands import (
     Command,
     Commit,
     Configure,
+    DeleteRange,
     Drop,
     Expire,
     Finish,
@@ -85,6 +86,7 @@ from shardkv.statemachine.rows import (
     DATA,
     SESSIONS,
     ShardRecord,
+    after_prefix,
     decode_row,
     prefix_of,
     row_version,
@@ -320,6 +322,8 @@ class StoreInvariants:
     ) -> Answer:
         """Apply and check a command that is not a client write."""
         index, _ = place
+        if isinstance(decoded, DeleteRange):
+            return self._apply_delete_range(machine, group, place, decoded, rows, carry_out)
         if isinstance(decoded, Expire):
             return self._apply_expire(machine, group, place, decoded, rows, carry_out)
         whole = isinstance(decoded, At | Configure | Abandoned | Raise)
@@ -361,6 +365,46 @@ class StoreInvariants:
             self._stepped(machine, decoded, record, answer, rows)
         if not isinstance(decoded, OpenSession | Chunk):
             self.waits.moved_on(machine.gid, machine.number, machine.unsettled)
+        return answer
+
+    def _apply_delete_range(
+        self,
+        machine: "WatchedMachine",
+        group: TrackedGroup,
+        place: tuple[Index, int],
+        command: DeleteRange,
+        rows: Rows,
+        carry_out: Callable[[], Answer],
+    ) -> Answer:
+        """Apply one step of a range delete, check it, and record each removed key as a delete."""
+        gid, index = machine.gid, place[0]
+        base = prefix_of(command.shard, machine.record(command.shard).generation) + DATA
+        before = [key for key, _ in rows.range(base, after_prefix(base))]
+        answer = carry_out()
+        group.at = place
+        group.answers[place] = answer
+        gone = [key[len(base) :] for key in before if rows.get(key) is None]
+        what = f"group {gid}: {command} at index {index}"
+        if not self.serves(gid, command.shard):
+            if gone and machine.is_named:
+                self.observer.broke("S9", f"{what} deleted keys of a shard that it does not serve")
+            if machine.is_named or self._serving[command.shard] is not None:
+                return answer
+        request = (command.shard, command.session, command.seq)
+        first = self.first_answer(request)
+        if first is not None:
+            if gone:
+                self.observer.broke("C3", f"{what} took effect again")
+            if not (answer == first or answer.code in _FORGOTTEN):
+                self.observer.broke("C5", f"{what} returned {answer}, but originally {first}")
+            return answer
+        if len(gone) != (answer.facts[0] if answer.code is Code.OK else 0):
+            self.observer.broke("C4", f"{what} returned {answer}, but deleted {len(gone)} keys")
+        if answer.code is Code.OK:
+            self.answered(request, answer, gid, index)
+        for key in gone:
+            self.transactions.map.written(key, what)
+            self.makes(gid, index, [(BatchWrite(Op.DELETE, key), (None, 0))])
         return answer
 
     def _apply_expire(

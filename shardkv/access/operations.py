@@ -27,7 +27,7 @@ a row, so `shardkv/server/authorization.py` performs them.
 from collections.abc import Sequence
 from typing import assert_never
 
-from shardkv.access.permissions import READ, WRITE, KeyPermissions
+from shardkv.access.permissions import DELETE_PREFIX, READ, WRITE, KeyPermissions
 from shardkv.access.rules import denial_message, require_permission
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.commands import (
@@ -38,6 +38,7 @@ from shardkv.protocol.commands import (
     Check,
     CheckKind,
     Commit,
+    DeleteRange,
     Finish,
     Forget,
     HintedWrite,
@@ -93,6 +94,8 @@ def _expect_command(reach: KeyPermissions, command: Asked) -> None:
             require_permission(reach, WRITE, command.key)
         case Batch():
             _expect_part(reach, (), command.writes)
+        case DeleteRange():
+            require_permission(reach, DELETE_PREFIX, command.prefix)
         case Commit():
             for part in command.parts:
                 _expect_part(reach, part.checks, part.writes)

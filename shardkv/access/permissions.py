@@ -60,6 +60,12 @@ class KeyPermissions(NamedTuple):
             return ALL in self.reads
         return _covers(self.reads, prefix, whole=False) or _begins_channels(self.reads, prefix)
 
+    def may_delete_prefix(self, prefix: bytes) -> bool:
+        """Return whether all keys with this prefix may be written."""
+        if _may_become(prefix, _APART):
+            return ALL in self.writes
+        return _covers(self.writes, prefix, whole=False)
+
     def may_keep(self, key: bytes) -> bool:
         """Return whether a key and its siblings may be written, as a hinted write requires."""
         return self.may_write(key) and self.may_write(sibling_prefix(key) or key)
@@ -76,6 +82,9 @@ READ: Final = RequiredPermission(KeyPermissions.may_read, "read")
 WRITE: Final = RequiredPermission(KeyPermissions.may_write, "write")
 KEEP: Final = RequiredPermission(KeyPermissions.may_keep, "write")
 LIST: Final = RequiredPermission(KeyPermissions.may_list, "list keys with prefix")
+DELETE_PREFIX: Final = RequiredPermission(
+    KeyPermissions.may_delete_prefix, "delete keys with prefix"
+)
 
 
 def unrestricted_prefixes(prefixes: tuple[bytes, ...]) -> tuple[bytes, ...]:

@@ -46,7 +46,6 @@ from shardkv.client.engine.replica_link import ReadPending
 from shardkv.client.engine.shared_state import Tracer
 from shardkv.client.listing import ListPage, Lists
 from shardkv.client.selection import select
-from shardkv.client.siblings import merge, with_copies
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
 from shardkv.client.txn.snapshots import snapshot
@@ -71,6 +70,7 @@ from shardkv.errors import (
     InvalidArgument,
     NotAllowed,
     NotOneShard,
+    OutcomeUnknown,
     ShardKVError,
     Unavailable,
 )
@@ -106,6 +106,7 @@ from shardkv.types import Append, BatchOperation, Delete, Keep, Living, Put, Row
 if TYPE_CHECKING:
     from shardkv.client.hint_nodes import HintNodes
     from shardkv.client.own_writes import Acknowledged
+    from shardkv.client.range_delete import KeyRange, RangeDeletes
     from shardkv.client.recipes.cache import Cache
     from shardkv.client.recipes.files import Files
     from shardkv.client.recipes.leases import Lease
@@ -215,6 +216,7 @@ class Clerk:
         self._transactions: Transactions | None = None
         self._ttl: TtlClient | None = None
         self._fine_ttl: FineTtlClient | None = None
+        self._range_deletes: RangeDeletes | None = None
         self._watches: Watches | None = None
         self._keepers: HintNodes | None = None
         self._one_node: OneNode | None = None
@@ -234,7 +236,7 @@ class Clerk:
 
     async def close(self) -> None:
         """Fail pending operations as if they had timed out, and stop the client's tasks."""
-        for client in (self._ttl, self._fine_ttl, self._transactions):
+        for client in (self._ttl, self._fine_ttl, self._transactions, self._range_deletes):
             if client is not None:
                 await client.close()
         self._operations.stop()
@@ -590,6 +592,116 @@ class Clerk:
         done = await self._transact((), writes, session, left)
         return self._note(writes, done.versions)
 
+    # Deleting many keys
+
+    async def delete_many(
+        self,
+        keys: Iterable[Key],
+        *,
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> dict[Key, bool]:
+        """Delete many keys concurrently. The deletes are not atomic; use `batch` for that.
+
+        If a key is invalid, nothing is deleted. If a delete fails, its error is raised as by
+        `delete`. The other keys are still deleted, and `error.deleted` says how many existed.
+
+        Args:
+            keys: The keys to delete.
+            session: A session, as for `put`.
+            timeout: The timeout for each key, in seconds.
+
+        Returns:
+            A dictionary that maps each key to whether it existed.
+        """
+        from shardkv.client.range_delete import delete_and_report  # Imported on first use.
+
+        names = {key: key_of(key) for key in collection_items(keys)}
+        unknown: list[OutcomeUnknown] = []
+
+        async def one(name: bytes) -> bool:
+            try:
+                return await delete_and_report(self, name, session, timeout)
+            except OutcomeUnknown as error:
+                unknown[:] = [error]  # It takes precedence, since the count is then a lower bound.
+                raise
+
+        existed, failure = await for_each_key(one, [*dict.fromkeys(names.values())])
+        if failure is not None:
+            failure = unknown[0] if unknown else failure
+            if isinstance(failure, ShardKVError):
+                failure.deleted = sum(existed.values())
+            raise failure
+        return {key: existed[name] for key, name in names.items()}
+
+    async def delete_prefix(
+        self,
+        prefix: bytes | str,
+        *,
+        all_keys: bool = False,
+        progress: Callable[[int], object] | None = None,
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Delete every key that starts with `prefix`. This is not atomic.
+
+        The servers delete the keys in small steps, at up to 25,000 keys per second, so other
+        clients can see some keys gone and others still present. Every key that was written before
+        the call is deleted. A key that is written during the call may remain. Files are deleted
+        like other keys, but locks are left alone.
+
+        If a step fails, its error is raised as by `delete`, and `error.deleted` is the number of
+        keys deleted until then. Call the method again to delete the rest.
+
+        Args:
+            prefix: The prefix of the keys to delete.
+            all_keys: Must be True to allow an empty prefix, which matches every key.
+            progress: Called with the total so far after each step. It runs on the client's event
+                loop, so it must not block or call a blocking store.
+            session: A session, as for `put`.
+            timeout: The timeout for each step, in seconds.
+
+        Returns:
+            The number of keys that this call deleted. It is exact even if steps were retried.
+
+        Raises:
+            InvalidArgument: The prefix is too long, or is empty without `all_keys`.
+            PermissionDenied: The user may not write every key with this prefix.
+        """
+        from shardkv.client.range_delete import prefix_range  # Imported on first use.
+
+        return await self._delete_all(prefix_range(prefix, all_keys), progress, session, timeout)
+
+    async def delete_range(
+        self,
+        start: bytes | str,
+        end: bytes | str | None,
+        *,
+        all_keys: bool = False,
+        progress: Callable[[int], object] | None = None,
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Delete every key with `start <= key < end`, in byte order. This is not atomic.
+
+        The guarantees and errors are the same as for `delete_prefix`. The user needs permission to
+        write a prefix that contains the whole range.
+
+        Args:
+            start: The first key to delete, or `""` for no lower bound.
+            end: The first key to keep, or None for no upper bound.
+            all_keys: Must be True to allow a range without any bound, which matches every key.
+            progress: Called with the total so far, as for `delete_prefix`.
+            session: A session, as for `put`.
+            timeout: The timeout for each step, in seconds.
+
+        Returns:
+            The number of keys that this call deleted.
+        """
+        from shardkv.client.range_delete import key_range  # Imported on first use.
+
+        return await self._delete_all(key_range(start, end, all_keys), progress, session, timeout)
+
     # Hinted handoff and siblings
 
     async def copies(self, key: bytes | str, *, timeout: float | None = None) -> Sequence[Listed]:
@@ -618,6 +730,8 @@ class Clerk:
             PermissionDenied: The user may not list the second prefix. The HTTP API requires
                 permission only for `prefix`.
         """
+        from shardkv.client.siblings import with_copies  # Imported on first use.
+
         return await with_copies(self, octets(prefix, "prefix"), self._operations.seconds(timeout))
 
     async def merge(
@@ -648,6 +762,8 @@ class Clerk:
             CheckFailed: Another client has changed or merged a sibling. Nothing was written.
             VersionMismatch: The key's version differs from `if_version`. Nothing was written.
         """
+        from shardkv.client.siblings import merge  # Imported on first use.
+
         return await merge(self.txn, self.life, key_of(key), value, copies, if_version, timeout)
 
     async def write_or_keep(
@@ -1439,6 +1555,21 @@ class Clerk:
         if self._transactions is None:
             self._transactions = self._operations.sibling_engine(Transactions)
         return self._transactions
+
+    def _delete_all(
+        self,
+        keys: "KeyRange",
+        progress: Callable[[int], object] | None,
+        session: ReadSession | None,
+        timeout: float | None,
+    ) -> Awaitable[int]:
+        self._operations.expect_open()
+        if self._range_deletes is None:
+            from shardkv.client.range_delete import RangeDeletes
+
+            self._range_deletes = self._operations.sibling_engine(RangeDeletes)
+        marks = check_session(session, self._cluster)
+        return self._range_deletes.delete(keys, progress, marks, timeout)
 
     def _ttl_client(self) -> "TtlClient":
         """Return the engine for TTL operations."""

@@ -281,6 +281,32 @@ class Batch(NamedTuple):
         return whole.digest()
 
 
+class DeleteRange(NamedTuple):
+    """One step of a range delete in one shard (`statemachine/range_delete.py`).
+
+    It deletes the first `keys_max` keys that start with `prefix` and satisfy `start <= key < end`.
+    An `end` of None is no bound. The other fields have the same meaning as in `Mutation`.
+    """
+
+    shard: ShardId
+    session: SessionId
+    seq: int
+    floor: int
+    prefix: bytes
+    start: bytes
+    end: bytes | None
+    keys_max: int
+
+    @property
+    def digest(self) -> bytes:
+        """A digest like `Mutation.digest`."""
+        end_length = -1 if self.end is None else len(self.end)
+        lengths = (self.keys_max, len(self.prefix), len(self.start), end_length)
+        whole = blake2b(b"range %d %d %d %d " % lengths, digest_size=8)
+        whole.update(self.prefix + self.start + (self.end or b""))
+        return whole.digest()
+
+
 class CheckKind(IntEnum):
     """The kind of condition that a transaction checks. The numeric values are stored on disk."""
 
@@ -670,8 +696,9 @@ ShardStep: TypeAlias = Chunk | Install | Freeze | Restart | Renew | Drop
 Transaction: TypeAlias = Commit | Prepare | Finish | Settle | Forget
 """The commands that implement transactions."""
 Asked: TypeAlias = (
-    Mutation | HintedWrite | Batch | OpenSession | OpenSessionFor | Transaction | Prolong
-)
+    Mutation | HintedWrite | Batch | DeleteRange | OpenSession | OpenSessionFor | Transaction
+    | Prolong
+)  # fmt: skip
 """The commands that a group logs on behalf of clients."""
 Command: TypeAlias = (
     Asked | Lifetimes | ExpireSessions | PassTime | TrackKeys | Configure | Abandoned | Raise

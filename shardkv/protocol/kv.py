@@ -53,6 +53,7 @@ from shardkv.protocol.commands import (
     Asked,
     Batch,
     Commit,
+    DeleteRange,
     HintedWrite,
     Mutation,
     OpenSession,
@@ -404,7 +405,7 @@ def _wire_result(result: Result) -> tuple[object, ...]:
 
 
 _TIMED: Final = (KV_3, KV_4)
-_ASKED: Final = (Mutation, Batch, OpenSession, HintedWrite)
+_ASKED: Final = (Mutation, Batch, OpenSession, HintedWrite, DeleteRange)
 _OF_TRANSACTIONS: Final = (*get_args(commands.Transaction), Prolong)
 _STATUSES: Final = tuple(Status)
 _OK: Final = Code.OK

@@ -18,6 +18,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import (
     Batch,
+    DeleteRange,
     ExpireSessions,
     HintedWrite,
     Lifetimes,
@@ -33,7 +34,7 @@ PAGE_BYTES: Final = 256 * 1024
 
 _OF_CLIENTS: Final = (
     Mutation, Batch, OpenSession, OpenSessionFor, ExpireSessions, PassTime, HintedWrite, TrackKeys,
-    *get_args(Transaction), *get_args(Lifetimes),
+    DeleteRange, *get_args(Transaction), *get_args(Lifetimes),
 )  # fmt: skip
 
 M = TypeVar("M", bound=Machine)

@@ -31,7 +31,7 @@ from shardctrler.machine import SESSIONS_SKIPPED
 from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument
 from shardkv.limits import INTEGER_MAX, SESSION_WINDOW, SESSIONS_MAX, VALUE_BYTES_MAX
-from shardkv.protocol import hinted_codec, two_phase_codec
+from shardkv.protocol import hinted_codec, range_delete_codec, two_phase_codec
 from shardkv.protocol.command_codec import decode, decode_answer
 from shardkv.protocol.commands import (
     KEEP_MS,
@@ -45,6 +45,7 @@ from shardkv.protocol.commands import (
     Command,
     Commit,
     Configure,
+    DeleteRange,
     Drop,
     Expire,
     ExpireSessions,
@@ -83,6 +84,7 @@ from shardkv.statemachine.idempotency import (
     idempotency_stats,
 )
 from shardkv.statemachine.ownership import OwnedShards
+from shardkv.statemachine.range_delete import delete_step
 from shardkv.statemachine.rows import (
     DATA,
     ROW_OVERHEAD_BYTES,
@@ -116,7 +118,7 @@ LAZY_DIGEST_BYTES_MAX: Final = 512
 A session identifies a larger command by its digest from the start, which bounds the session's
 memory.
 """
-_Several: TypeAlias = Batch | Commit | Prepare | Prolong
+_Several: TypeAlias = Batch | DeleteRange | Commit | Prepare | Prolong
 FILES_LEVEL: Final = 3
 """From this feature level on, every replica rejects an append to the head of a file."""
 _Puts: TypeAlias = tuple[BatchWrite, ...]
@@ -313,6 +315,8 @@ class StoreMachine(OwnedShards):
         match decoded:
             case Batch():
                 return self._mutate_all(held, decoded, rows)
+            case DeleteRange():
+                return self._delete_range(held, decoded, rows)
             case HintedWrite():
                 return self._hinted_write(held, decoded, rows)
             case TrackKeys():
@@ -478,6 +482,25 @@ class StoreMachine(OwnedShards):
         if isinstance(outcome, Verdict):
             return self._verdict(outcome)
         return self._repeated(held, batch, outcome, rows)
+
+    def _delete_range(self, held: HeldShard, command: DeleteRange, rows: Rows) -> Answer:
+        """Apply one step of a range delete at most once, like a batch. See `range_delete.py`."""
+        if self.level < range_delete_codec.FORMAT:
+            return Answer(Code.TOO_EARLY, (self.level,))
+        if not held.serves:
+            return self._elsewhere(held)
+        rows, digest = self._noting(held, rows), command.digest
+        outcome = held.sessions.check(rows, command.session, command.seq, command.floor, digest)
+        if isinstance(outcome, Recorded):
+            return self._repeated(held, command, outcome, rows)
+        if outcome is not Verdict.FRESH:
+            return self._verdict(outcome)
+        result = delete_step(held, command, rows)
+        if result is None:
+            return LOCKED  # not recorded, so a retry is evaluated again
+        answer = Answer(_OK, range_delete_codec.encode_step(result))
+        self._record_many(held, command, digest, answer, rows)
+        return answer
 
     def _open_session(self, held: HeldShard, rows: Rows) -> Answer:
         if not held.serves:

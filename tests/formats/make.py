@@ -8,7 +8,7 @@ deliberately, delete its files first.)
 `store-1` was written by commit 88dc3d6, and `store-2` by 5dfdf60, which supported transactions.
 `store-3-large` was written by 5e3ae49, which stored large values in tables; `store-4` stores them
 in separate files. The groups in `store-5` have applied commands of format 4, and those in `store-6`
-are at feature level 5.
+are at feature level 5. `store-7` is at level 6 and has applied range deletes.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from tests.formats.samples import samples
 
 HERE = Path(__file__).parent
 SHARDS = 4
-NUMBER = 6
+NUMBER = 7
 """Of the directory that the present version writes."""
 YEARS = 9 * 365 * 86_400.0
 
@@ -70,8 +70,11 @@ async def fill(clerk: Clerk, name: str) -> dict[str, tuple[str, int]]:
     )
     await clerk.put(ends, "in some years", ttl=YEARS)
     await clerk.append(ends, ", still", ttl=KEEP)
-    for key in (counter, both, gone, ends):
-        await note(key.encode())
+    ranged = [f"{name}/range/{number}" for number in range(10)]
+    await clerk.put_many(dict.fromkeys(ranged, "in a range"))
+    await clerk.delete_range(ranged[2], ranged[8])
+    for text in (counter, both, gone, ends, *ranged):
+        await note(text.encode())
     return held
 
 

@@ -63,15 +63,16 @@ from shardkv.hinted_handoff import rows as hinted_rows
 from shardkv.hinted_handoff.writes import DedupId, Hint, KeyHints, sibling_key
 from shardkv.protocol import admin, hinted_handoff, kv, views
 from shardkv.protocol import commands as store
-from shardkv.protocol.command_codec import decode, encode
+from shardkv.protocol.command_codec import decode, decode_answer, encode
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
+from shardkv.protocol.range_delete_codec import StepResult, decode_step, encode_step
 from shardkv.redis.data import list_segments
 from shardkv.redis.data import pubsub_messages as published
 from shardkv.redis.data.values import MARK, decode_value, pack_effects
 from shardkv.statemachine import rows, two_phase_commit
 from shardkv.statemachine.key_history import KeyHistory
 from shardkv.statemachine.phases import Phase
-from shardkv.types import CopyId, Row, SessionId, Version
+from shardkv.types import Answer, Code, CopyId, Row, SessionId, Version
 from tests.support.memory_rows import MemoryRows
 
 Sample = tuple[bytes, Callable[[bytes], Any], Any]
@@ -154,6 +155,11 @@ HINTED: tuple[store.Command, ...] = (
     store.HintedWrite(ShardId(3), SessionId(8), 6, 4, b"cart/7", None, None, store.NO_STAMP),
     store.TrackKeys(ShardId(3), (b"cart/", b"")),
     store.Raise(5),
+)
+RANGES: tuple[store.Command, ...] = (
+    store.DeleteRange(ShardId(3), SessionId(8), 5, 4, b"cart/", b"cart/7", b"cart/9", 256),
+    store.DeleteRange(ShardId(3), SessionId(8), 6, 4, b"", b"", None, 16),
+    store.Raise(6),
 )
 TO_KEEP = hinted_handoff.Question(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
 TOLD = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.KEPT, node="n1")
@@ -424,9 +430,15 @@ def samples() -> dict[str, Sample]:
         lambda raw: decode_entry(ENTRY._replace(data=raw)),
         [b"a", b"b"],
     )
-    for number, command in enumerate((*STORE, *FINE, OWNED, *HINTED), 1):
+    for number, command in enumerate((*STORE, *FINE, OWNED, *HINTED, *RANGES), 1):
         name = f"log: store's command {number} {type(command).__name__}"
         found[name] = (encode(command), decode, command)
+    step = StepResult(256, b"cart/\0\0\0seven")
+    found["disk: result of a range delete step"] = (
+        Answer(Code.OK, encode_step(step)).encode(),
+        lambda raw: decode_step(decode_answer(raw).facts),
+        step,
+    )
     for number, order in enumerate(CONTROLLER, 1):
         name = f"log: controller's command {number} {type(order).__name__}"
         found[name] = (controller.encode_command(order), controller.decode_command, order)

@@ -25,6 +25,7 @@ from tests.formats.samples import (
     MESSAGES,
     NO_LONGER_WRITTEN,
     OWNED,
+    RANGES,
     STORE,
     samples,
 )
@@ -57,7 +58,7 @@ def test_what_was_written_then_is_read(name: str) -> None:
 @pytest.mark.parametrize(
     ("union", "sampled"),
     [
-        (store.Command, [type(command) for command in (*STORE, OWNED, *HINTED)]),
+        (store.Command, [type(command) for command in (*STORE, OWNED, *HINTED, *RANGES)]),
         (controller.Command, [type(command) for command in CONTROLLER]),
         (
             controller.Change,

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import shardkv
+from shardkv.protocol.command_codec import NEWEST_FORMAT
 from tests.processes.test_hinted_handoff import KEEPS, kept_keys
 from tests.support.processes import Cluster, running, wait_for
 from tests.support.versions import RELEASE_0_3, version_of
@@ -105,7 +106,7 @@ def test_an_upgraded_node_delivers_what_0_3_hinted_to_nodes_of_0_3(tmp_path: Pat
         asked = [*old, "put", "cart/old", "tea", "--consistency=one", "--timeout=60"]
         subprocess.run([*asked, "--endpoints", cluster.nodes["n1"].client], check=True)
 
-        wait_for(lambda: "feature level 5" in cluster.logs(), "the level rises", 60)
+        wait_for(lambda: f"feature level {NEWEST_FORMAT}" in cluster.logs(), "the level rises", 60)
         with shardkv.connect(cluster.endpoints, timeout=60) as kv:
             wait_for(lambda: kv.get("cart/old") == b"tea", "the old client's write arrives")
         cluster.send("n1", signal.SIGTERM)

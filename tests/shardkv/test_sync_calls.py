@@ -47,7 +47,7 @@ def test_dir_shows_what_a_program_with_asyncio_calls() -> None:
 @pytest.mark.parametrize(
     ("name", "meant"),
     [("set", "put"), ("incr", "add"), ("keys", "list"), ("get_rows", "get_row"), ("xyz", ""),
-     ("decr", "add(key, -n)"), ("delete_prefix", ""), ("unlock", "")],
+     ("decr", "add(key, -n)"), ("flushdb", "delete_prefix"), ("unlock", "")],
 )  # fmt: skip
 def test_a_call_of_another_store_leads_to_ours(tmp_path: Path, name: str, meant: str) -> None:
     with shardkv.open(tmp_path / "store") as kv:

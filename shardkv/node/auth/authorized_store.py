@@ -12,6 +12,7 @@ from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
 
 from shardkv.access.permissions import (
     ALL,
+    DELETE_PREFIX,
     KEEP,
     LIST,
     READ,
@@ -24,6 +25,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import octets
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.listing import ListPage
+from shardkv.client.range_delete import key_range, prefix_range
 from shardkv.client.recipes.files import FileInfo, FileReader, Files, FileWriter, Opening
 from shardkv.client.selection import select
 from shardkv.client.usage_reports import HotReport, UsageReport
@@ -114,6 +116,23 @@ class AuthorizedClerk:
     ) -> Sequence[bytes]:
         self._authorize_all(WRITE, keys)
         return await self.clerk.renew(keys, timeout=timeout)
+
+    async def delete_many(self, keys: Iterable[Key], **how: Any) -> dict[Key, bool]:
+        names = list(keys)
+        self._authorize_all(WRITE, names)
+        return await self.clerk.delete_many(names, **how)
+
+    async def delete_prefix(
+        self, prefix: bytes | str, *, all_keys: bool = False, **how: Any
+    ) -> int:
+        self.expect(DELETE_PREFIX, prefix_range(prefix, all_keys).prefix, lasting=True)
+        return await self.clerk.delete_prefix(prefix, all_keys=all_keys, **how)
+
+    async def delete_range(
+        self, start: bytes | str, end: bytes | str | None, *, all_keys: bool = False, **how: Any
+    ) -> int:
+        self.expect(DELETE_PREFIX, key_range(start, end, all_keys).prefix, lasting=True)
+        return await self.clerk.delete_range(start, end, all_keys=all_keys, **how)
 
     async def snapshot(
         self, keys: Iterable[Key], *, timeout: float | None = None

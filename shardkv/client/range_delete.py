@@ -1,0 +1,259 @@
+"""Deleting many keys: the paced steps of a range delete, and a delete that reports what it found.
+
+The servers select and delete the keys of a range (`statemachine/range_delete.py`), so no key is
+transferred except one cursor per step. The client sends each shard one step at a time, with the
+deduplication of an ordinary write, and adds up the results. A cursor only advances, so the delete
+ends even if other clients keep writing behind it.
+
+**Pacing.** A step blocks each replica's event loop for about a millisecond, so other clients are
+affected by how closely steps follow each other. Full steps are limited to `STEPS_AT_ONCE` and to
+`KEYS_PER_SECOND`, and slow down with the cluster because each waits for an earlier one. The first
+step in each shard is small and many run at once, so that deleting a few keys is quick.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from os.path import commonprefix
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from raft.types import GroupId
+from shardctrler.types import ShardId
+from shardkv.client.engine.arguments import octets
+from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.operations import Operations
+from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.listing import pinned_shard
+from shardkv.errors import (
+    CheckFailed,
+    InvalidArgument,
+    OutcomeUnknown,
+    ShardKVError,
+    Unavailable,
+    VersionMismatch,
+)
+from shardkv.limits import KEY_BYTES_MAX
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import DeleteRange, Op
+from shardkv.protocol.kv import Result
+from shardkv.protocol.range_delete_codec import FORMAT, StepResult, decode_step
+from shardkv.routing import Routing
+from shardkv.transactions import Version
+from shardkv.types import Answer, Code, Delete
+
+if TYPE_CHECKING:
+    from shardkv.client.clerk import Clerk
+
+FIRST_STEP_KEYS: Final = 16
+SHARDS_AT_ONCE: Final = 16
+STEP_KEYS: Final = 256
+STEPS_AT_ONCE: Final = 2
+KEYS_PER_SECOND: Final = 25_000
+_NOT_ENABLED: Final = (
+    f"range deletes need feature level {FORMAT}; upgrade every node to version 0.4.0 or later"
+)
+
+
+class KeyRange(NamedTuple):
+    """The keys that start with `prefix` and satisfy `start <= key < end`."""
+
+    prefix: bytes
+    start: bytes = b""
+    end: bytes | None = None
+
+
+def prefix_range(prefix: object, all_keys: bool) -> KeyRange:
+    """Validate the arguments of `delete_prefix`."""
+    name = _bound(prefix, "prefix")
+    if not name and all_keys is not True:
+        raise InvalidArgument("an empty prefix matches every key; pass all_keys=True to confirm")
+    return KeyRange(name)
+
+
+def key_range(start: object, end: object, all_keys: bool) -> KeyRange:
+    """Validate the arguments of `delete_range`.
+
+    The result has the longest prefix that all keys in the range share. The user needs permission
+    for that prefix.
+    """
+    lo = _bound(start, "start")
+    if end is None:
+        if lo <= b"\0" and all_keys is not True:
+            raise InvalidArgument(
+                "a range without bounds matches every key; pass all_keys=True to confirm"
+            )
+        return KeyRange(b"", lo)
+    hi = _bound(end, "end")
+    shared = len(commonprefix([lo, hi]))  # noqa: RUF071 - these are keys, not paths
+    if shared < len(lo) and len(hi) == shared + 1 and hi[shared] == lo[shared] + 1:
+        shared += 1  # As in "web/" to "web0", where the end is the first key after the prefix.
+    return KeyRange(lo[:shared], lo, hi)
+
+
+def _bound(value: object, what: str) -> bytes:
+    found = octets(value, what)
+    if len(found) > KEY_BYTES_MAX:
+        raise InvalidArgument(f"{what} must be at most {KEY_BYTES_MAX} bytes, not {len(found)}")
+    return found
+
+
+class StepPending(Pending):
+    """One `DeleteRange` command. Its future resolves to a `StepResult`."""
+
+    __slots__ = ("held_up", "keys", "keys_max", "target")
+
+    def __init__(
+        self, future: "asyncio.Future[Any]", shard: ShardId, keys: KeyRange, keys_max: int
+    ) -> None:
+        super().__init__(future, keys.prefix, Op.DELETE)
+        self.target, self.keys, self.keys_max = shard, keys, keys_max
+        self.held_up = False  # Whether the group's feature level was too low for the last attempt.
+        self.size += len(keys.start) + len(keys.end or b"")
+
+    def place(self, routing: Routing) -> ShardId:
+        return self.target
+
+    def outcome(self, answer: Answer) -> StepResult:
+        return decode_step(answer.facts)
+
+    def wire(self) -> bytes:
+        session = self.session
+        assert session is not None, "a write must have a sequence number"
+        number = (self.shard, session.number, self.seq, session.floor)
+        return encode(DeleteRange(*number, *self.keys, self.keys_max))
+
+
+class RangeDeletes(Operations):
+    """The request engine for range deletes.
+
+    It has its own frames, so an older node that rejects them does not affect other operations.
+    """
+
+    async def delete(
+        self,
+        keys: KeyRange,
+        progress: Callable[[int], object] | None,
+        marks: ReadSession | None,
+        timeout: float | None,
+    ) -> int:
+        """Delete the keys in every shard, and return their number. See `Clerk.delete_prefix`."""
+        if progress is not None and not callable(progress):
+            raise InvalidArgument(f"progress must be a function, not {type(progress).__name__}")
+        if keys.end is not None and keys.start >= keys.end:
+            return 0
+        run = _Run(self, keys, progress, marks, timeout)
+        try:
+            pinned = pinned_shard(await self.routing(timeout), keys.prefix)
+            assert self.config is not None, "the routing is set with the first configuration"
+            everywhere = map(ShardId, range(len(self.config.shards)))
+            await run.through(everywhere if pinned is None else iter([pinned]))
+        except ShardKVError as error:
+            error.deleted = run.deleted
+            raise
+        return run.deleted
+
+    def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
+        if isinstance(pending, StepPending):
+            code = result.code if isinstance(result, Answer) else None
+            pending.held_up = code is Code.TOO_EARLY or code is Code.BAD_COMMAND
+            if pending.held_up:  # The level may be about to rise.
+                self._park(pending)
+                return
+        super()._not_done(gid, pending, result)
+
+    def _refused(self, pending: Pending, message: str) -> None:
+        if isinstance(pending, StepPending) and not pending.unknown:
+            self._fail(pending, Unavailable(f"{_NOT_ENABLED} ({message})"))
+        else:
+            super()._refused(pending, message)
+
+    def _trouble(self, pending: Pending) -> str:
+        if isinstance(pending, StepPending) and pending.held_up:
+            return _NOT_ENABLED
+        return super()._trouble(pending)
+
+
+class _Run:
+    """The state of one range delete."""
+
+    def __init__(
+        self,
+        engine: Operations,
+        keys: KeyRange,
+        progress: Callable[[int], object] | None,
+        marks: ReadSession | None,
+        timeout: float | None,
+    ) -> None:
+        self.deleted = 0
+        self._engine, self._keys, self._progress = engine, keys, progress
+        self._marks, self._timeout = marks, timeout
+        self._loop = asyncio.get_running_loop()
+        self._turns = asyncio.Semaphore(STEPS_AT_ONCE)
+        self._next_start = 0.0  # The loop time at which the next full step may start.
+        self._failure: Exception | None = None
+
+    async def through(self, shards: Iterator[ShardId]) -> None:
+        """Empty the range in these shards.
+
+        After a failure, no more steps start, and the error is raised when those in flight have been
+        counted. An unknown outcome takes precedence, because it makes the count a lower bound.
+        """
+        await asyncio.gather(*[self._work(shards) for _ in range(SHARDS_AT_ONCE)])
+        if self._failure is not None:
+            raise self._failure
+
+    async def _work(self, shards: Iterator[ShardId]) -> None:
+        for shard in shards:
+            resume = await self._step(shard, self._keys.start, FIRST_STEP_KEYS)
+            while resume is not None:
+                async with self._turns:
+                    now = self._loop.time()
+                    begins = max(now, self._next_start)
+                    self._next_start = begins + STEP_KEYS / KEYS_PER_SECOND
+                    await asyncio.sleep(begins - now)
+                    resume = await self._step(shard, resume, STEP_KEYS)
+
+    async def _step(self, shard: ShardId, start: bytes, keys_max: int) -> bytes | None:
+        """Run one step. Return the start of the next, or None at the end or after any failure."""
+        if self._failure is not None:
+            return None
+        keys = self._keys._replace(start=start)
+        pending = StepPending(self._loop.create_future(), shard, keys, keys_max)
+        pending.marks = self._marks
+        try:
+            result: StepResult = await self._engine.run(pending, self._timeout)
+            self.deleted += result.deleted
+            if result.deleted and self._progress is not None:
+                self._progress(self.deleted)
+        except Exception as error:
+            if self._failure is None or isinstance(error, OutcomeUnknown):
+                self._failure = error
+            return None
+        return result.resume
+
+
+async def delete_and_report(
+    clerk: "Clerk", key: bytes, session: ReadSession | None, timeout: float | None
+) -> bool:
+    """Delete a key, and return whether it existed at that moment.
+
+    Every attempt is conditional and deduplicated, so the one that succeeds proves the answer.
+    """
+    trials = clerk.trials(timeout)
+    expected = 0
+    while trials.left > 0:
+        for _ in range(2):  # The first rejection reveals the version.
+            try:
+                await clerk.delete(key, if_version=expected, session=session, timeout=trials.left)
+            except VersionMismatch as mismatch:
+                expected = mismatch.version
+            else:
+                return expected != 0
+        try:  # Another client is writing the key, so accept any version.
+            await clerk.txn([Version(key)], [Delete(key)], session=session, timeout=trials.left)
+        except CheckFailed:
+            expected = 0
+        else:
+            return True
+    raise Unavailable(
+        "timed out deleting a key that kept being created and deleted; retry with a longer timeout"
+    )
