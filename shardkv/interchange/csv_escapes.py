@@ -18,7 +18,8 @@ COLUMNS: Final = ("key", "value", "ttl", "escaped")
 _BASE64: Final = "base64:"
 _FORMULA: Final = r'(?:[^\S\t\r\n]|["\ufeff])*+[-=+@\uff0d\uff1d\uff0b\uff20]'
 _BOUNDARY: Final = r"(?<=[;\t\r\n])"
-_UNSAFE: Final = re.compile(rf"\A[\t\r\n]|(?:\A|{_BOUNDARY}){_FORMULA}")
+_UNSAFE_START: Final = re.compile(rf"[\t\r\n]|{_FORMULA}")
+_UNSAFE_INSIDE: Final = re.compile(rf"[;\t\r\n]{_FORMULA}")
 _NEEDS_APOSTROPHE: Final = re.compile(rf"{_BOUNDARY}(?='|{_FORMULA})")
 _ADDED_APOSTROPHE: Final = re.compile(rf"{_BOUNDARY}'")
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
@@ -32,7 +33,7 @@ def escape(data: bytes) -> tuple[str, bool]:
         text = None
     if text is None or _CONTROL.search(text):
         return _BASE64 + base64.b64encode(data).decode(), True
-    if _UNSAFE.search(text):
+    if _UNSAFE_START.match(text) or _UNSAFE_INSIDE.search(text):
         return "'" + _NEEDS_APOSTROPHE.sub("'", text), True
     return text, False
 

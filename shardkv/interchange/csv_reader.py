@@ -32,7 +32,7 @@ from shardkv.interchange.rows import (
 from shardkv.util.text import quoted
 from shardkv.util.text_files import BOM
 
-SEPARATORS: Final = (",", ";", "\t")
+SEPARATORS: Final = (",", ";", "\t", "|")
 SAMPLE_ROWS: Final = 100
 TITLE_ROWS_MAX: Final = 10
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=([^"\r\n])"?[,;\t]*[\r\n]*', re.IGNORECASE)

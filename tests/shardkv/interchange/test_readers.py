@@ -124,6 +124,7 @@ REJECTED = [
     ("key,value\na," + "v" * (VALUE_BYTES_MAX + 1), 2, "value is 1048577 bytes"),
     (written("jsonl", [(b"a", HEAD, None)]), 1, "reserved for files"),
     ("a;1,5\nb;2,5", None, "--separator"),
+    ("a|1,5\nb|2,5", None, "--separator"),
     ("name,city\nAda,London", 1, "--header or --no-header"),
     ("1,2,3", 1, "--key-field"),
     ("key,value,value\na,1,2", 1, "several columns"),
