@@ -222,6 +222,34 @@ class Clerk:
         self._one_node: OneNode | None = None
         self._acknowledged: Acknowledged = deque(maxlen=ACKNOWLEDGED_MAX)
         self._whole: Callable[[], Awaitable[object]] | None = None
+        self._compact: Callable[[float | None], Awaitable[int]] | None = None
+
+    def compacts_with(self, compact: Callable[[float | None], Awaitable[int]]) -> None:
+        """Register the implementation of `compact`, which only an embedded store has."""
+        self._compact = compact
+
+    async def compact(self, *, timeout: float | None = None) -> int:
+        """Free the disk space of deleted data in an embedded store now.
+
+        An open store frees most of this space by itself within minutes. This call rewrites all of
+        its data, while other operations continue.
+
+        Args:
+            timeout: How long to wait, in seconds. Defaults to 10 minutes.
+
+        Returns:
+            The number of bytes freed, which is 0 for an in-memory store.
+
+        Raises:
+            InvalidArgument: This is a client of a cluster. Use `shardkv ctl compact` instead.
+            Unavailable: The timeout expired, in which case the compaction continues, or the disk
+                has too little free space to compact everything.
+        """
+        if self._compact is None:
+            raise InvalidArgument(
+                "only an embedded store can be compacted by its client; run `shardkv ctl compact`"
+            )
+        return await self._compact(timeout)
 
     def closes_with(self, whole: Callable[[], Awaitable[object]]) -> None:
         """Register a callback that `aclose` runs to close the resources that own this client."""

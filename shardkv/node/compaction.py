@@ -21,10 +21,13 @@ from raft.errors import StorageFailed
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.log_trimming import LogTrimmer
+from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
+from shardkv.client.engine.operations import TIMEOUT_SECONDS_MAX
 from shardkv.datadir.node_directory import DATA_DATABASE, LOG_DATABASE, NodeDatabases
+from shardkv.errors import Closed, Unavailable
 from shardkv.node.compaction_policy import CHECK_SECONDS, CompactionPolicy
 from shardkv.protocol.admin import Nothing, rpc_handler
-from shardkv.protocol.compaction import COMPACT, Compacted
+from shardkv.protocol.compaction import COMPACT, COMPACT_SECONDS, Compacted
 
 log = logging.getLogger("shardkv.compaction")
 
@@ -105,6 +108,11 @@ class Compactor:
             host.collect_garbage,
             databases.disk_bytes,
         )
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether the compactor was closed, or the storage has failed."""
+        return bool(self._stopped_because)
 
     def serve(self, transport: Transport) -> None:
         """Register the RPC handler on `transport`."""
@@ -246,6 +254,29 @@ class Compactor:
             database.seconds += seconds
             facts = {"database": name, "freed_bytes": freed, "seconds": f"{seconds:.2f}"}
             log.info("compacted", extra=facts)
+
+
+async def compact_embedded(compactor: Compactor | None, timeout: float | None) -> int:
+    """Implement `Clerk.compact` for an embedded store. An in-memory store has no compactor."""
+    seconds = COMPACT_SECONDS if timeout is None else seconds_of(timeout)
+    if not seconds > 0:
+        raise invalid_timeout_error(seconds)
+    if compactor is None:
+        return 0
+    try:
+        async with asyncio.timeout(min(seconds, TIMEOUT_SECONDS_MAX)):
+            sizes = await compactor.compact()
+    except TimeoutError:
+        raise Unavailable(
+            f"the compaction did not finish within {seconds:g} s; it continues in the background"
+        ) from None
+    except Refused as error:
+        if compactor.is_stopped:
+            raise Closed("the store is closed") from None
+        raise Unavailable("the compaction failed; see the log for the cause") from error
+    if sizes.incomplete:
+        raise Unavailable(f"freed only {sizes.freed} bytes: {sizes.incomplete}")
+    return sizes.freed
 
 
 def _answer(

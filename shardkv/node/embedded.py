@@ -13,6 +13,7 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from functools import partial
 from os import PathLike
 from pathlib import Path
 from random import Random
@@ -41,7 +42,7 @@ from shardkv.datadir.reopen_reserve import ReopenReserve
 from shardkv.errors import DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
 from shardkv.node.assembly import GroupServices
-from shardkv.node.compaction import Compactor
+from shardkv.node.compaction import Compactor, compact_embedded
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.server.group import GroupServer
 from shardkv.server.node_services import NodeServices, always
@@ -143,7 +144,9 @@ async def _in_memory(shards: int | None, timeout: float) -> AsyncIterator[Clerk]
             shards or SHARDS_DEFAULT,
             compaction=MEMORY_COMPACTION,
         )
-        yield await _start(storage, timeout, _StorageFailureHandler(), closing)
+        clerk = await _start(storage, timeout, _StorageFailureHandler(), closing)
+        clerk.compacts_with(partial(compact_embedded, None))
+        yield clerk
     finally:
         await run_shielded(closing.aclose())
 
@@ -213,6 +216,7 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
             compactor = Compactor.of(end.host, databases)
             closing.push_async_callback(compactor.close)
             compactor.start()
+            clerk.compacts_with(partial(compact_embedded, compactor))
         yield clerk
     finally:
         await run_shielded(closing.aclose())  # a half-closed store could not be reopened
