@@ -130,7 +130,7 @@ _LONG_RUNNING: Final = frozenset({"file", "list", "snapshot", "usage", "watch"})
 """Kinds of routes whose responses can be long-running."""
 
 
-KEYS: Final = (b"/kv", b"/get", b"/watch", b"/files", b"/usage", b"/hot")
+KEYS: Final = (b"/kv", b"/get", b"/count", b"/watch", b"/files", b"/usage", b"/hot")
 """Prefixes of the paths whose responses reveal which keys exist."""
 
 

@@ -1,4 +1,4 @@
-"""Handler for `GET /kv?prefix=`, which lists keys in order as a page or a stream.
+"""Handlers for `GET /kv`, which lists keys as a page or a stream, and for `GET /count`.
 
 A key or value that is not UTF-8 is returned as `key_base64` or `value_base64`. A stream has one
 JSON object per line. Its last line reports either completion (`{"end":true,...}`) or an error
@@ -35,7 +35,7 @@ _PIECE_BYTES: Final = 16 * 1024
 
 
 class ListHandler:
-    """Handler for `GET /kv`."""
+    """Handlers for `GET /kv` and `GET /count`."""
 
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
@@ -44,7 +44,8 @@ class ListHandler:
     async def list_(self, asked: RequestContext) -> Reply | StreamingReply:
         query = query_of(
             asked.query,
-            *("prefix", "after", "limit", "token", "values"),
+            *("prefix", "start", "end", "reverse", "delimiter"),
+            *("after", "limit", "token", "values"),
             *("consistency", "max_age", "timeout"),
         )
         how = parse_read_options(query)
@@ -53,6 +54,8 @@ class ListHandler:
         if header(asked.headers, SESSION) is not None:
             raise BadRequest("listing keys over HTTP does not support sessions")
         prefix, after = query.get("prefix", b""), query.get("after")
+        start, end, delimiter = query.get("start"), query.get("end"), query.get("delimiter")
+        reverse = query_flag(query, "reverse")
         clerk = self._clerk(asked.by)
         if form == LINES:
             if "token" in query:
@@ -60,6 +63,10 @@ class ListHandler:
             limit = query_integer(query, "limit", 0, 1, INTEGER_MAX) or None
             rows = clerk.list(
                 prefix,
+                start=start,
+                end=end,
+                reverse=reverse,
+                delimiter=delimiter,
                 after=after,
                 limit=limit,
                 values=values,
@@ -71,6 +78,10 @@ class ListHandler:
         token = query.get("token")
         page = await clerk.list_page(
             prefix,
+            start=start,
+            end=end,
+            reverse=reverse,
+            delimiter=delimiter,
             after=after,
             token=None if token is None else text_of(token, "token"),
             limit=min(query_integer(query, "limit", PAGE_ROWS_MAX, 1, INTEGER_MAX), PAGE_ROWS_MAX),
@@ -79,7 +90,23 @@ class ListHandler:
             max_age=how.max_age,
             timeout=how.timeout,
         )
-        return json_reply({"keys": [row_document(row) for row in page.rows], "token": page.token})
+        return json_reply({"keys": [_entry(row) for row in page.rows], "token": page.token})
+
+    async def count(self, asked: RequestContext) -> Reply:
+        query = query_of(asked.query, "prefix", "start", "end", "consistency", "max_age", "timeout")
+        how = parse_read_options(query)
+        negotiate_media_type(asked.headers, JSON)
+        if header(asked.headers, SESSION) is not None:
+            raise BadRequest("counting keys over HTTP does not support sessions")
+        keys = await self._clerk(asked.by).count(
+            query.get("prefix", b""),
+            start=query.get("start"),
+            end=query.get("end"),
+            consistency=how.consistency,
+            max_age=how.max_age,
+            timeout=how.timeout,
+        )
+        return json_reply({"count": keys})
 
     async def _stream(self, rows: AsyncIterator[Listed]) -> StreamingReply:
         """Stream a list, fetching the first key up front so that an early error gets its status."""
@@ -111,7 +138,7 @@ class ListHandler:
         try:
             row = first
             while row is not None:
-                line = _line(row_document(row))
+                line = _line(_entry(row))
                 gathered.append(line)
                 count, size = count + 1, size + len(line)
                 if size >= _PIECE_BYTES:
@@ -128,6 +155,14 @@ class ListHandler:
             yield b"".join(gathered)
             raise
         yield b"".join(gathered)
+
+
+def _entry(row: Listed) -> dict[str, Any]:
+    """Like `row_document`, but mark common prefixes. Outside listings, version 0 means absent."""
+    document = row_document(row)
+    if row.is_prefix:
+        document["is_prefix"] = True
+    return document
 
 
 def row_document(row: Listed) -> dict[str, Any]:

@@ -420,9 +420,32 @@ _EXPECT: Final[Spec] = {
     "the action has no effect.",
 }
 
+_BOUNDS: Final = (
+    parameter("query", "start", "Inclusive lower bound of the keys.", {"type": "string"}),
+    parameter("query", "end", "Exclusive upper bound of the keys.", {"type": "string"}),
+)
+COUNT: Final[Spec] = {
+    "parameters": [
+        parameter("query", "prefix", "Count only keys with this prefix.", {"type": "string"}),
+        *_BOUNDS,
+        CONSISTENCY,
+        MAX_AGE,
+        TIMEOUT,
+    ],
+    "responses": {**document("Count", "The number of keys."), **problems(406, 429, 503)},
+}
 LIST: Final[Spec] = {
     "parameters": [
         parameter("query", "prefix", "List only keys with this prefix.", {"type": "string"}),
+        *_BOUNDS,
+        parameter("query", "reverse", "Whether to list in descending order.", {"type": "boolean"}),
+        parameter(
+            "query",
+            "delimiter",
+            "List one level: keys that contain this text after the prefix are replaced by their "
+            "common prefixes.",
+            {"type": "string", "minLength": 1},
+        ),
         parameter("query", "after", "Start after this key.", {"type": "string", "minLength": 1}),
         parameter(
             "query",

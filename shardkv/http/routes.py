@@ -106,8 +106,12 @@ ROUTES: Final = (
         "files", "Delete a file.", openapi.DELETE_FILE, "use If-Match to make retries safe",
     ),
     Route(
-        "GET", "/kv", "list", ListHandler.list_, _KEYS, "keys", "List keys by prefix.",
+        "GET", "/kv", "list", ListHandler.list_, _KEYS, "keys", "List keys by prefix or range.",
         openapi.LIST,
+    ),
+    Route(
+        "GET", "/count", "list", ListHandler.count, _KEYS,
+        "keys", "Count keys by prefix or range.", openapi.COUNT,
     ),
     Route(
         "GET", "/copies", "list", SiblingHandlers.keys, _KEYS,

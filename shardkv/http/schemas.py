@@ -338,6 +338,12 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         },
         "additionalProperties": False,
     },
+    "Count": {
+        "type": "object",
+        "required": ["count"],
+        "properties": {"count": {"type": "integer", "minimum": 0}},
+        "additionalProperties": False,
+    },
     "ListedKey": {
         "type": "object",
         "required": ["version"],
@@ -349,6 +355,10 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
             "value_base64": {
                 "type": "string",
                 "description": "Replaces `value` if it is not UTF-8.",
+            },
+            "is_prefix": {
+                "type": "boolean",
+                "description": "True for a common prefix in a listing with a delimiter.",
             },
             "deletion": {
                 "type": "boolean",

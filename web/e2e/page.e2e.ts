@@ -238,6 +238,28 @@ describe('keys', () => {
     await page.getByRole('button', { name: 'Previous' }).click()
     await seen('Page 1, 50 keys')
   })
+
+  it('are browsed by level, by range and in reverse, and counted', async () => {
+    await Promise.all(['a', 'b/1', 'b/2', 'c', 'd'].map((name) => put(`tree/${name}`, name)))
+    const names = () => page.locator('.key-name').allInnerTexts()
+    const press = (name: string) => page.getByRole('button', { name, exact: true }).click()
+    await page.getByLabel('Key prefix').fill('tree/')
+    await page.getByText('Range and order').click()
+    await page.getByLabel('End (exclusive)').fill('tree/d')
+    await page.getByLabel('Delimiter').fill('/')
+    await page.getByLabel('Order', { exact: true }).selectOption('descending')
+    await press('List')
+    await expect.poll(names, { timeout: PATIENCE_MS }).toEqual(['tree/c', 'tree/b/', 'tree/a'])
+    await press('Count')
+    await seen('4 keys in total')
+    await shot(page, 'keys-range')
+    await sound(page)
+    await page.getByRole('option', { name: /^tree\/b\// }).click()
+    await expect.poll(names, { timeout: PATIENCE_MS }).toEqual(['tree/b/2', 'tree/b/1'])
+    await press('Up one level')
+    await seen('Page 1, 3 entries')
+    await page.reload()
+  })
 })
 
 describe('a key with a TTL', () => {

@@ -35,6 +35,7 @@ READS: dict[str, Example] = {
     "GET /ttl/{key}": ("/ttl/web/a", b""),
     "GET /files/{key}": ("/files/web/f", b""),
     "GET /kv": ("/kv?prefix=web/", b""),
+    "GET /count": ("/count?prefix=web/", b""),
     "GET /watch": ("/watch?prefix=web/", b""),
     "POST /snapshot": ("/snapshot", {"keys": ["web/a", "web/b"]}),
     "GET /copies": ("/copies?prefix=web/", b""),

@@ -1,25 +1,32 @@
 // Client for the key/value HTTP API. Keys and values are byte arrays.
 
 import { bytesOf, fromBase64, keyPath, percentEncoded } from '../model/bytes'
+import { countQuery, listQuery, type Selection } from '../model/selection'
 import { ask, Refused } from './http'
 
 export const PAGE_KEYS = 50
+const COUNT_TIMEOUT_MS = 120_000
 const OCTETS = 'application/octet-stream'
 
-export type Listed = { key: Uint8Array; version: number }
+export type Listed = { key: Uint8Array; version: number; isPrefix: boolean }
 export type Page = { rows: Listed[]; token: string | null }
 export type Value = { value: Uint8Array; version: string } // a string, because versions have 63 bits and a number holds only 53
 
-type Row = { key?: string; key_base64?: string; version: number }
+type Row = { key?: string; key_base64?: string; version: number; is_prefix?: boolean }
 
-export async function list(prefix: Uint8Array, token: string | null): Promise<Page> {
+export async function list(prefix: Uint8Array, selection: Selection, token: string | null): Promise<Page> {
   const query = token === null ? '' : `&token=${percentEncoded(bytesOf(token))}`
-  const answer = await ask(`/kv?prefix=${percentEncoded(prefix)}&limit=${PAGE_KEYS}${query}`)
+  const answer = await ask(`/kv?${listQuery(prefix, selection)}&limit=${PAGE_KEYS}${query}`)
   const page = (await answer.json()) as { keys: Row[]; token: string | null }
   return {
-    rows: page.keys.map((row) => ({ key: keyOf(row), version: row.version })),
+    rows: page.keys.map((row) => ({ key: keyOf(row), version: row.version, isPrefix: row.is_prefix === true })),
     token: page.token,
   }
+}
+
+export async function count(prefix: Uint8Array, selection: Selection): Promise<number> {
+  const answer = await ask(`/count?${countQuery(prefix, selection)}`, { signal: AbortSignal.timeout(COUNT_TIMEOUT_MS) })
+  return ((await answer.json()) as { count: number }).count
 }
 
 export const FILE = 'file'

@@ -8,10 +8,12 @@ import { bytesOf, complaint, escaped, unescaped } from '../model/bytes'
 import { plural } from '../model/format'
 import { narrowed, readablePrefixes } from '../model/permissions'
 import { shardOf } from '../model/routing'
+import { EVERYTHING, isValid, parentOf } from '../model/selection'
 import { shardsOf } from '../model/state'
 import type { Open } from '../model/places'
 import { Copies, KeysWithCopies } from './Copies'
 import { KeyEditor } from './KeyEditor'
+import { KeyCount, RangeFields } from './KeyRange'
 import { NewKey } from './NewKey'
 import { Field } from './fields'
 import { GroupName, Mark, Panel } from './parts'
@@ -52,6 +54,8 @@ export function Keys() {
 function Browser({ readable }: { readable: readonly string[] }) {
   const [prefix, setPrefix] = useState(narrowed('', readable))
   const [asked, setAsked] = useState(() => unescaped(prefix))
+  const [typed, setTyped] = useState(EVERYTHING)
+  const [selection, setSelection] = useState(EVERYTHING)
   const [tokens, setTokens] = useState<readonly (string | null)[]>([null])
   const [page, setPage] = useState<keys.Page | null>(null)
   const [refused, setRefused] = useState<string | null>(null)
@@ -84,7 +88,7 @@ function Browser({ readable }: { readable: readonly string[] }) {
   useEffect(() => {
     if (heard.number === 0) return
     let current = true
-    keys.list(asked, token).then(
+    keys.list(asked, selection, token).then(
       (found) => {
         if (current) setPage(found)
       },
@@ -95,12 +99,12 @@ function Browser({ readable }: { readable: readonly string[] }) {
     return () => {
       current = false
     }
-  }, [asked, token, heard])
+  }, [asked, selection, token, heard])
 
   useEffect(() => {
     let current = true
     setBusy(true)
-    keys.list(asked, token).then(
+    keys.list(asked, selection, token).then(
       (found) => {
         if (!current) return
         setBusy(false)
@@ -118,7 +122,7 @@ function Browser({ readable }: { readable: readonly string[] }) {
     return () => {
       current = false
     }
-  }, [asked, token, round])
+  }, [asked, selection, token, round])
 
   const show = (wanted: string) => {
     setPrefix(wanted)
@@ -128,8 +132,12 @@ function Browser({ readable }: { readable: readonly string[] }) {
   }
   const search = (event: FormEvent) => {
     event.preventDefault()
-    if (wrong === null) show(narrowed(prefix, readable))
+    if (wrong !== null || !isValid(typed)) return
+    setSelection(typed)
+    show(narrowed(prefix, readable))
   }
+  const parent = escaped(parentOf(asked, unescaped(selection.delimiter)))
+  const mayGoUp = selection.delimiter !== '' && asked.length > 0 && readable.some((each) => parent.startsWith(each))
   const again = () => setRound((before) => before + 1)
 
   return (
@@ -143,12 +151,23 @@ function Browser({ readable }: { readable: readonly string[] }) {
           </Button>
         }
       >
-        <form className="find" role="search" onSubmit={search}>
-          <Field label="Key prefix" value={prefix} onChange={setPrefix} placeholder="all keys" wrong={wrong} mono />
-          <Button type="submit" className="button">
-            List
-          </Button>
+        <form role="search" onSubmit={search}>
+          <div className="find">
+            <Field label="Key prefix" value={prefix} onChange={setPrefix} placeholder="all keys" wrong={wrong} mono />
+            <Button type="submit" className="button">
+              List
+            </Button>
+          </div>
+          <RangeFields value={typed} onChange={setTyped} />
         </form>
+        <div className="prefixes">
+          {mayGoUp && (
+            <Button className="button" onPress={() => show(parent)}>
+              Up one level
+            </Button>
+          )}
+          <KeyCount key={round} prefix={asked} selection={selection} />
+        </div>
         {!readable.includes('') && (
           <div className="prefixes" role="group" aria-label="Your prefixes">
             <span className="soft small">Your prefixes</span>
@@ -164,13 +183,13 @@ function Browser({ readable }: { readable: readonly string[] }) {
             <Mark tone="bad" /> {refused}
           </p>
         )}
-        {page !== null && <KeyList page={page} shown={shown} heard={heard.keys} />}
+        {page !== null && <KeyList page={page} shown={shown} heard={heard.keys} enter={show} />}
         <div className="pager">
           <Button className="button" isDisabled={tokens.length < 2} onPress={() => setTokens(tokens.slice(0, -1))}>
             Previous
           </Button>
           <span className="soft small" role="status">
-            {busy ? 'Loading…' : page === null ? '' : page.rows.length === 0 ? 'No matching keys' : `Page ${tokens.length}, ${plural(page.rows.length, 'key')}`}
+            {busy ? 'Loading…' : page === null ? '' : page.rows.length === 0 ? 'No matching keys' : `Page ${tokens.length}, ${page.rows.some((row) => row.isPrefix) ? plural(page.rows.length, 'entry', 'entries') : plural(page.rows.length, 'key')}`}
           </span>
           <Button className="button" isDisabled={!page?.token} onPress={() => setTokens([...tokens, page?.token ?? null])}>
             Next
@@ -186,7 +205,9 @@ function Browser({ readable }: { readable: readonly string[] }) {
 /** The most recent batch of changed keys. */
 export type Heard = { keys: ReadonlySet<string>; number: number }
 
-function KeyList({ page, shown, heard }: { page: keys.Page; shown: Open; heard: ReadonlySet<string> }) {
+type ListProps = { page: keys.Page; shown: Open; heard: ReadonlySet<string>; enter: (prefix: string) => void }
+
+function KeyList({ page, shown, heard, enter }: ListProps) {
   const shards = useKnown(shardsOf)
   const rows = page.rows.map((row) => ({ id: escaped(row.key), ...row }))
   return (
@@ -194,16 +215,17 @@ function KeyList({ page, shown, heard }: { page: keys.Page; shown: Open; heard: 
       className="key-list"
       aria-label="Matching keys"
       selectionMode="single"
-      selectedKeys={shown.kind === 'key' ? [escaped(shown.key)] : []}
+      selectedKeys={rows.filter((row) => !row.isPrefix && shown.kind === 'key' && row.id === escaped(shown.key)).map((row) => row.id)}
       onSelectionChange={(chosen) => {
         const row = chosen === 'all' ? undefined : rows.find((each) => chosen.has(each.id))
-        open(row === undefined ? { kind: 'nothing' } : { kind: 'key', key: row.key })
+        if (row?.isPrefix) enter(row.id)
+        else open(row === undefined ? { kind: 'nothing' } : { kind: 'key', key: row.key })
       }}
       items={rows}
       dependencies={[shards, heard]}
     >
       {(row) => {
-        const shard = shards.length > 0 ? shardOf(row.key, shards.length) : null
+        const shard = shards.length > 0 && !row.isPrefix ? shardOf(row.key, shards.length) : null
         const owner = shard === null ? null : (shards[shard]?.owner ?? null)
         return (
           <ListBoxItem
@@ -212,7 +234,7 @@ function KeyList({ page, shown, heard }: { page: keys.Page; shown: Open; heard: 
             className={heard.has(row.id) ? 'key-row fresh' : 'key-row'}
           >
             <span className="key-name mono">{row.id}</span>
-            <span className="soft small">version {row.version}</span>
+            <span className="soft small">{row.isPrefix ? 'prefix ›' : `version ${row.version}`}</span>
             {shard !== null && (
               <span className="small key-place">
                 <GroupName gid={owner} />
