@@ -84,6 +84,14 @@ class KvHandler(Protocol):
 
     async def delete(self, request: kv.DeleteRequest, timeout: float) -> kv.DeleteReply: ...
 
+    async def delete_many(
+        self, request: kv.DeleteManyRequest, timeout: float
+    ) -> kv.DeleteManyReply: ...
+
+    def delete_range(self, request: kv.DeleteRangeRequest) -> AsyncIterator[kv.DeleteRangeReply]:
+        """Delete a range and stream the running total. There is no overall timeout."""
+        ...
+
     async def batch(self, request: kv.BatchRequest, timeout: float) -> kv.BatchReply: ...
 
     async def transact(self, request: kv.TransactRequest, timeout: float) -> kv.TransactReply: ...
@@ -233,6 +241,12 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
             "Put": method("Put", kv.PutRequest.FromString, lambda h: h.put),
             "Append": method("Append", kv.AppendRequest.FromString, lambda h: h.append),
             "Delete": method("Delete", kv.DeleteRequest.FromString, lambda h: h.delete),
+            "DeleteMany": method(
+                "DeleteMany", kv.DeleteManyRequest.FromString, lambda h: h.delete_many
+            ),
+            "DeleteRange": stream(
+                "DeleteRange", kv.DeleteRangeRequest.FromString, lambda h: h.delete_range
+            ),
             "Batch": method("Batch", kv.BatchRequest.FromString, lambda h: h.batch),
             "Transact": method("Transact", kv.TransactRequest.FromString, lambda h: h.transact),
             "Add": method("Add", kv.AddRequest.FromString, lambda h: h.add),

@@ -98,7 +98,9 @@ async def run_workers(worker: Callable[[], Coroutine[Any, Any, None]], count: in
 
 
 @contextmanager
-def progress(total: int, *, in_bytes: bool = False) -> Iterator[Callable[[int], None]]:
+def progress(
+    total: int, *, in_bytes: bool = False, label: str = "files"
+) -> Iterator[Callable[[int], None]]:
     """Show a progress bar if stderr is a terminal, and yield a function that advances it."""
     if not sys.stderr.isatty():
         yield lambda _: None
@@ -115,7 +117,7 @@ def progress(total: int, *, in_bytes: bool = False) -> Iterator[Callable[[int], 
     bytes_too = (DownloadColumn(binary_units=True), TransferSpeedColumn(), TimeRemainingColumn())
     columns = (BarColumn(), *bytes_too) if in_bytes else Progress.get_default_columns()
     with Progress(*columns, console=Console(stderr=True)) as bar:
-        task = bar.add_task("files", total=total or None)
+        task = bar.add_task(label, total=total or None)
         yield lambda size: bar.advance(task, size)
 
 

@@ -91,9 +91,7 @@ def _from_a_file(command: str) -> dict[str, str]:
 _OF_COMMAND: Final[Mapping[str, Mapping[str, str]]] = {
     "delete": _each(
         _BY_PREFIX,
-        "delete takes exact keys. To delete every key with a prefix, run `shardkv list PREFIX "
-        "--all | xargs -r -d '\\n' shardkv delete --escaped --`, with your connection options on "
-        "both",
+        "to delete every key with a prefix, run `shardkv delete --prefix PREFIX`",
     ),
     "files rm": _each(_BY_PREFIX, "rm takes exact keys; `shardkv files ls PREFIX` lists them"),
     "get": _each(_BY_PREFIX, "to read keys by prefix, run `shardkv list PREFIX --values`")

@@ -342,9 +342,21 @@ Examples:
   shardkv delete greeting farewell
   shardkv delete greeting --if-version 3
   shardkv delete --escaped 'a\\tb'
+  shardkv delete --prefix draft/ --dry-run
+  shardkv delete --start log/2024 --end log/2025
 """
 )
-@click.argument("keys", metavar="KEY...", nargs=-1, required=True, type=click.UNPROCESSED)
+@click.argument("keys", metavar="KEY...", nargs=-1, type=click.UNPROCESSED)
+@single_option(
+    "--prefix", type=click.UNPROCESSED, metavar="PREFIX", help="Delete every key with PREFIX."
+)
+@single_option(
+    "--start", type=click.UNPROCESSED, metavar="KEY", help="Delete the keys from KEY on."
+)
+@single_option("--end", type=click.UNPROCESSED, metavar="KEY", help="Delete the keys before KEY.")
+@click.option("--all-keys", is_flag=True, help="Allow deleting every key in the store.")
+@click.option("--dry-run", is_flag=True, help="Only count the keys in the prefix or range.")
+@click.option("--report", is_flag=True, help="Print whether each KEY existed.")
 @single_option(
     "--if-version",
     type=WholeNumber(0, INTEGER_MAX),
@@ -358,20 +370,50 @@ Examples:
 def delete(
     request: Request,
     keys: tuple[str, ...],
+    prefix: str | None,
+    start: str | None,
+    end: str | None,
+    all_keys: bool,
+    dry_run: bool,
+    report: bool,
     if_version: int | None,
     request_id: str | None,
     escaped: bool,
     consistency: str | None,
 ) -> None:
-    """Delete each KEY.
+    """Delete each KEY, or every key in a prefix or range.
 
     Deleting a key that does not exist succeeds, unless --if-version requires a version.
 
     Multiple keys are deleted independently. If one deletion fails, others may have succeeded; run
     the command again. To delete keys atomically, use `shardkv batch --delete A --delete B`.
+
+    The servers delete a prefix or range in small steps, and the command prints the number of keys
+    deleted. This is not atomic: if it is interrupted, some keys remain. --timeout applies to each
+    step.
     """
     from shardkv.protocol.commands import check_key
 
+    bounds = [None if b is None else key_bytes(b, escaped=escaped) for b in (prefix, start, end)]
+    is_range = all_keys or any(bound is not None for bound in bounds)
+    if not keys and not is_range:
+        raise click.MissingParameter(param_hint="'KEY...'", param_type="argument")
+    if keys and (is_range or dry_run):
+        raise click.UsageError(
+            "KEY cannot be combined with --prefix, --start, --end, --all-keys or --dry-run"
+        )
+    if (is_range or report) and (if_version, request_id, consistency) != (None, None, None):
+        raise click.UsageError(
+            "--if-version, --idempotency-key and --consistency cannot be combined with a prefix, "
+            "a range or --report"
+        )
+    if is_range:
+        from shardkv.cli.delete_many import delete_selected
+
+        if report:
+            raise click.UsageError("--report requires KEY; a prefix or range reports only a count")
+        delete_selected(request, bounds, all_keys=all_keys, dry_run=dry_run)
+        return
     if if_version is not None and len(keys) > 1:
         raise click.UsageError(
             "--if-version requires a single key; use `shardkv batch` for per-key conditions"
@@ -380,6 +422,11 @@ def delete(
     for name in names:
         check_key(name)  # Validate all keys before deleting any.
 
+    if report:
+        from shardkv.cli.delete_many import delete_and_report
+
+        delete_and_report(request, names)
+        return
     keepers: set[str] = set()
 
     async def delete_one(kv: "Clerk", name: bytes) -> None:

@@ -12,9 +12,8 @@ step in each shard is small and many run at once, so that deleting a few keys is
 """
 
 import asyncio
-from collections.abc import Callable, Iterator
-from os.path import commonprefix
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Iterator
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
@@ -23,6 +22,7 @@ from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.listing import pinned_shard
+from shardkv.client.selection import select
 from shardkv.errors import (
     CheckFailed,
     InvalidArgument,
@@ -53,12 +53,63 @@ _NOT_ENABLED: Final = (
 )
 
 
+class RangeStore(Protocol):
+    """The methods that `KeyRange` needs from a clerk or from its authorizing wrapper."""
+
+    @property
+    def count(self) -> Callable[..., Awaitable[int]]: ...
+    @property
+    def delete_prefix(self) -> Callable[..., Awaitable[int]]: ...
+    @property
+    def delete_range(self) -> Callable[..., Awaitable[int]]: ...
+
+
 class KeyRange(NamedTuple):
     """The keys that start with `prefix` and satisfy `start <= key < end`."""
 
     prefix: bytes
     start: bytes = b""
     end: bytes | None = None
+
+    @property
+    def is_empty(self) -> bool:
+        return self.end is not None and self.start >= self.end
+
+    async def count_in(self, store: RangeStore, timeout: float | None) -> int:
+        """Return the number of keys in the range, for a dry run or a progress bar."""
+        if self.is_empty:
+            return 0
+        return await store.count(self.prefix, start=self.start, end=self.end, timeout=timeout)
+
+    async def delete_in(
+        self, store: RangeStore, progress: Callable[[int], object], timeout: float | None
+    ) -> int:
+        """Delete the keys of a range that `selected_range` has validated."""
+        how = {"all_keys": True, "progress": progress, "timeout": timeout}
+        if self.start or self.end is not None:
+            return await store.delete_range(self.start, self.end, **how)
+        return await store.delete_prefix(self.prefix, **how)
+
+
+def selected_range(
+    prefix: bytes | None, start: bytes | None, end: bytes | None, *, all_keys: bool, flag: str
+) -> KeyRange:
+    """Validate the options of a range delete in the CLI, over HTTP or over typed gRPC.
+
+    Args:
+        flag: How the caller's interface spells `all_keys`, for the error message.
+    """
+    if start is None and end is None:
+        keys = prefix_range(prefix or b"", all_keys=True)
+    elif prefix is None:
+        keys = key_range(start or b"", end, all_keys=True)
+    else:
+        raise InvalidArgument("specify either a prefix, or a start and an end, but not both")
+    if not keys.prefix and keys.start <= b"\0" and keys.end is None and not all_keys:
+        raise InvalidArgument(
+            f"this would delete every key; specify a prefix or a range, or confirm with {flag}"
+        )
+    return keys
 
 
 def prefix_range(prefix: object, all_keys: bool) -> KeyRange:
@@ -75,18 +126,12 @@ def key_range(start: object, end: object, all_keys: bool) -> KeyRange:
     The result has the longest prefix that all keys in the range share. The user needs permission
     for that prefix.
     """
-    lo = _bound(start, "start")
-    if end is None:
-        if lo <= b"\0" and all_keys is not True:
-            raise InvalidArgument(
-                "a range without bounds matches every key; pass all_keys=True to confirm"
-            )
-        return KeyRange(b"", lo)
-    hi = _bound(end, "end")
-    shared = len(commonprefix([lo, hi]))  # noqa: RUF071 - these are keys, not paths
-    if shared < len(lo) and len(hi) == shared + 1 and hi[shared] == lo[shared] + 1:
-        shared += 1  # As in "web/" to "web0", where the end is the first key after the prefix.
-    return KeyRange(lo[:shared], lo, hi)
+    lo, hi = _bound(start, "start"), None if end is None else _bound(end, "end")
+    if lo <= b"\0" and hi is None and all_keys is not True:
+        raise InvalidArgument(
+            "a range without bounds matches every key; pass all_keys=True to confirm"
+        )
+    return KeyRange(select(b"", lo, hi).scope, lo, hi)
 
 
 def _bound(value: object, what: str) -> bytes:
@@ -138,7 +183,7 @@ class RangeDeletes(Operations):
         """Delete the keys in every shard, and return their number. See `Clerk.delete_prefix`."""
         if progress is not None and not callable(progress):
             raise InvalidArgument(f"progress must be a function, not {type(progress).__name__}")
-        if keys.end is not None and keys.start >= keys.end:
+        if keys.is_empty:
             return 0
         run = _Run(self, keys, progress, marks, timeout)
         try:

@@ -26,6 +26,7 @@ from shardkv.access.rules import AccessRule
 from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.range_delete import selected_range
 from shardkv.client.siblings import merge_seen, siblings
 from shardkv.client.watches import Watch, split_changes
 from shardkv.consistency import ONE, Consistency, allows_hinted_write
@@ -52,6 +53,7 @@ from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.principal import Principal
 from shardkv.node.grpc_files import TypedFiles
+from shardkv.node.range_deletes import RunningDelete, check_key_count
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.commands import NAME_BYTES_MAX, IdempotencyKey, check_key
 from shardkv.transactions import Add, AtLeast, Checked, Value, Version, Written
@@ -92,7 +94,7 @@ METHODS: Final[Mapping[str, AccessRule]] = {
         (
             *("Get", "Put", "Append", "Delete", "Batch", "Transact", "Add", "Snapshot", "List"),
             *("Watch", "Expire", "Persist", "Remaining", "Renew", "PutFile", "GetFile"),
-            *("ListRange", "Count", "Copies", "Merge"),
+            *("ListRange", "Count", "Copies", "Merge", "DeleteMany", "DeleteRange"),
         ),
         AccessRule.KEYS,
     ),
@@ -100,7 +102,7 @@ METHODS: Final[Mapping[str, AccessRule]] = {
 """The access rule of each method."""
 _OPEN: Final = AccessRule.OPEN  # Looking up an enum member is slow, and every call needs it.
 _LASTING: Final = frozenset(
-    {"Snapshot", "List", "ListRange", "Count", "Watch", "PutFile", "GetFile"}
+    {"DeleteRange", "Snapshot", "List", "ListRange", "Count", "Watch", "PutFile", "GetFile"}
 )
 
 
@@ -266,6 +268,44 @@ class TypedService:
             timeout=timeout,
         )
         return kv.DeleteReply(session=_token(session))
+
+    @_translated
+    async def delete_many(
+        self, request: kv.DeleteManyRequest, timeout: float
+    ) -> kv.DeleteManyReply:
+        check_key_count(len(request.keys))
+        existed = await self._clerk.delete_many(request.keys, timeout=timeout)
+        return kv.DeleteManyReply(existed=[existed[key] for key in request.keys])
+
+    async def delete_range(
+        self, request: kv.DeleteRangeRequest
+    ) -> AsyncIterator[kv.DeleteRangeReply]:
+        """See `Clerk.delete_prefix`."""
+        running: RunningDelete | None = None
+        try:
+            keys = selected_range(
+                request.prefix if request.HasField("prefix") else None,
+                request.start if request.HasField("start") else None,
+                request.end if request.HasField("end") else None,
+                all_keys=request.all_keys,
+                flag="all_keys",
+            )
+            if request.dry_run:
+                count = await keys.count_in(self._clerk, None)
+                await self._still()
+                yield kv.DeleteRangeReply(deleted=count, done=True)
+                return
+            running, done = RunningDelete(self._clerk, keys, None), False
+            while not done:
+                async with nullcontext() if self._by is None else self._by.waiting():
+                    done = await running.wait()
+                yield kv.DeleteRangeReply(deleted=running.deleted, done=done)
+        except ShardKVError as error:
+            error.deleted = None if running is None else running.deleted
+            self.fail(error)
+        finally:
+            if running is not None:
+                running.stop()
 
     @_translated
     async def batch(self, request: kv.BatchRequest, timeout: float) -> kv.BatchReply:

@@ -103,9 +103,9 @@ def test_errors_follow_the_json_switch(capsys: pytest.CaptureFixture[str]) -> No
         *(
             (
                 f"delete {option} user/",
-                "list PREFIX --all | xargs -r -d '\\n' shardkv delete --escaped --",
+                "delete --prefix PREFIX",
             )
-            for option in ("--prefix", "-prefix", "--recursive", "-r", "-rf", "--all")
+            for option in ("--recursive", "-r", "-rf", "--all")
         ),
         ("files rm -r video/", "exact keys"),
         ("get --prefix user/", "list PREFIX --values"),
