@@ -56,7 +56,7 @@ PREFIXES_MAX: Final = 10_000
 """Maximum number of distinct prefixes that a scan holds in memory."""
 CALL_SECONDS: Final = 2.5
 """The timeout of one call, which covers a read barrier and the server's throttling."""
-_TOO_OLD: Final = "runs a version older than 0.4.0"
+_TOO_OLD: Final = "runs an older version without usage reports"
 
 
 class SizeScan:

@@ -15,7 +15,7 @@ simulated run is therefore the same with and without it.
 """
 
 from collections.abc import Callable, Sequence
-from math import exp, log
+from math import ceil, exp, log
 from random import Random
 from typing import Final
 
@@ -29,9 +29,11 @@ from shardkv.util.heavy_hitters import HeavyHitters
 
 DECAY_SECONDS: Final = 10.0
 """The time constant of the averages: an operation's weight falls to 1/e in this time."""
-SAMPLES_PER_SECOND: Final = 200
-"""The sampling rate that the interval aims for."""
-INTERVAL_MAX: Final = 64
+QUIET_RATE: Final = 25
+"""Up to this many operations per second, every operation is a sample."""
+SAMPLES_PER_SECOND: Final = 100
+"""The sampling rate that a busier node approaches, until its interval reaches the maximum."""
+INTERVAL_MAX: Final = 128
 KEYS_MAX: Final = 1024
 """Maximum number of keys tracked for reads, and for writes."""
 SAMPLES_MIN: Final = 3
@@ -132,7 +134,7 @@ class TrafficSampler:
         seconds = now - self._window_began
         if self._window_samples >= _WINDOW_SAMPLES or seconds >= _WINDOW_SECONDS:
             rate = self._window_samples * self._interval / max(seconds, 1e-6)
-            self._interval = max(1, min(INTERVAL_MAX, round(rate / SAMPLES_PER_SECOND)))
+            self._interval = min(INTERVAL_MAX, 1 + ceil((rate - QUIET_RATE) / SAMPLES_PER_SECOND))
             self._window_began, self._window_samples = now, 0
 
     def _growth(self, now: float) -> float:

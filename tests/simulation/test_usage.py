@@ -175,11 +175,11 @@ def test_older_nodes_give_a_partial_result_or_a_clear_error() -> None:
             make_older(node)
         assert (await world.ops.usage()).keys == 1
         assert (await world.ops.hot()).missing == dict.fromkeys(
-            ["n1", "n2"], "runs a version older than 0.4.0"
+            ["n1", "n2"], "runs an older version without usage reports"
         )
         make_older(last)
         for report in (world.ops.usage, world.ops.hot):
-            with pytest.raises(Unavailable, match=r"older than 0\.4\.0"):
+            with pytest.raises(Unavailable, match="older version"):
                 await report()
 
     with_users(story)
