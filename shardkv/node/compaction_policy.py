@@ -27,7 +27,8 @@ PAUSE_SECONDS_MAX: Final = 600.0
 """The longest pause that those two fractions can impose."""
 FUTILE_SHARE: Final = 0.25
 """A compaction was futile if it freed less than this fraction of the estimate."""
-BACKOFF_SECONDS: Final = 120.0
+BACKOFF_SECONDS: Final = CHECK_SECONDS
+"""The first backoff is short, because a compaction also looks futile if LevelDB was faster."""
 BACKOFF_SECONDS_MAX: Final = 7 * 24 * 3600.0
 
 
@@ -74,6 +75,7 @@ class CompactionPolicy:
         chosen = [one for one in pieces if one.dead and one.dead >= one.size * DEAD_SHARE_MIN]
         dead = sum(piece.dead for piece in chosen)
         if dead < DEAD_BYTES_MIN:
+            self._futile_until, self._backoff = -inf, BACKOFF_SECONDS  # the estimates are sound
             return []
         if now < self._futile_until and dead < 2 * self._futile_bytes:
             self._held_back = True

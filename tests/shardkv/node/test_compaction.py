@@ -154,11 +154,24 @@ async def test_a_wrong_estimate_backs_off_but_real_deletes_do_not_wait(
     space.overestimates = True
     space.delete(0, PIECE // 2)
     await asyncio.sleep(DAY / 4)
-    assert 2 < len(space.compacted) <= 5
+    assert 2 < len(space.compacted) <= 7
     space.overestimates = False
     space.delete(1, PIECE)
     await asyncio.sleep(MINUTE)
     assert 1 in space.compacted
+
+
+@scenario
+async def test_losing_a_race_with_leveldb_does_not_delay_later_compactions(
+    space: ModelSpace, _: Compactor
+) -> None:
+    space.overestimates = True
+    for piece in range(10):
+        space.delete(piece, PIECE // 2)
+        await asyncio.sleep(CHECK_SECONDS + 5)
+        assert space.compacted[-1] == piece
+        space.dead[piece] = 0  # LevelDB's own compaction freed it
+        await asyncio.sleep(MINUTE)
 
 
 @scenario
