@@ -1,4 +1,4 @@
-"""Operator actions over HTTP: the equivalents of `shardkv ctl` join, leave, move and transfer.
+"""Operator actions over HTTP: `shardkv ctl` join, leave, move, transfer and compact.
 
 Each action takes a JSON body and requires a `Shardkv-Confirm` header that holds the action's name.
 By default, actions are accepted only from the local machine (see `browser_origin.py`). The optional
@@ -16,6 +16,7 @@ from shardctrler.errors import ConfigChanged
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.admin import configuration
 from shardkv.admin.bootstrap import GroupSpec
+from shardkv.admin.compaction import compact_nodes, compaction_report
 from shardkv.admin.configuration import (
     GID_MAX,
     NODES_OF_GROUP_MAX,
@@ -39,6 +40,7 @@ from shardkv.http.requests import (
     json_text,
     query_of,
 )
+from shardkv.protocol.compaction import COMPACT_SECONDS
 from shardkv.settings.table import ConfigError
 
 log = logging.getLogger("shardkv.http.actions")
@@ -79,6 +81,10 @@ class ActionHandlers:
         """Transfer a group's leadership to a node."""
         fields = {"gid": json_integer, "node": json_text}
         return await self._run_action(asked, "transfer", self._transfer, fields, "gid", "node")
+
+    async def compact(self, asked: RequestContext) -> Reply:
+        """Free the disk space of deleted data on one node, or on all nodes."""
+        return await self._run_action(asked, "compact", self._compact, {"node": json_text})
 
     async def _run_action(
         self,
@@ -146,6 +152,13 @@ class ActionHandlers:
         )
         await relocation.transfer(given["gid"], given["node"])
         return {"gid": given["gid"], "leader": given["node"]}
+
+    async def _compact(self, node: RunningNode, given: Fields) -> Fields:
+        view = node.view or await node.assembly.client.newest(timeout=ACTION_SECONDS)
+        addresses = {str(name): found.client for name, found in view.directory.nodes.items()}
+        nodes = [given["node"]] if "node" in given else []
+        outcomes = compact_nodes(node.start.transport, addresses, nodes, COMPACT_SECONDS)
+        return compaction_report([outcome async for outcome in outcomes])
 
 
 def _expect(given: Fields) -> ConfigNumber | None:

@@ -651,6 +651,13 @@ LEAVE: Final = _action(
 )  # fmt: skip
 MOVE: Final = _action("move", {"shard": _WHOLE, "gid": _GID, "expect": _EXPECT}, ["shard", "gid"])
 TRANSFER: Final = _action("transfer", {"gid": _WHOLE, "node": {"type": "string"}}, ["gid", "node"])
+COMPACT: Final[Spec] = {
+    **_action("compact", {"node": {"type": "string", "description": "Default: all nodes."}}, []),
+    "responses": {
+        **document("Compaction", "The outcome for each node. Check `complete`."),
+        **problems(408, 413, 415, 428, 503, 504),
+    },
+}
 
 _CONTENT: Final[Spec] = {OCTETS: {"schema": {"type": "string", "format": "binary"}}}
 _ETAG: Final[Spec] = {

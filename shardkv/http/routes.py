@@ -228,6 +228,10 @@ ROUTES: Final = (
         "actions", "Transfer a group's leadership to a node.", openapi.TRANSFER,
     ),
     Route(
+        "POST", "/cluster/compact", "compact", ActionHandlers.compact, _OPERATE,
+        "actions", "Free the disk space of deleted data on one node or all.", openapi.COMPACT,
+    ),
+    Route(
         "GET", "/whoami", "login", PageLogins.whoami, _USER,
         "users", "Get the current user and permissions.", openapi.WHOAMI,
     ),

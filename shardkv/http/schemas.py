@@ -376,6 +376,30 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         },
         "additionalProperties": False,
     },
+    "Compaction": {
+        "type": "object",
+        "required": ["freed_bytes", "complete", "nodes"],
+        "properties": {
+            "freed_bytes": {"type": "integer"},
+            "complete": {"type": "boolean", "description": "Whether no node has an `error`."},
+            "nodes": {
+                "type": "array",
+                "items": {
+                    "type": "object",
+                    "required": ["node", "before_bytes", "after_bytes", "freed_bytes", "error"],
+                    "properties": {
+                        "node": {"type": "string"},
+                        "before_bytes": {"type": ["integer", "null"]},
+                        "after_bytes": {"type": ["integer", "null"]},
+                        "freed_bytes": {"type": ["integer", "null"]},
+                        "error": {"type": ["string", "null"]},
+                    },
+                    "additionalProperties": False,
+                },
+            },
+        },
+        "additionalProperties": False,
+    },
     "Event": {
         "type": "object",
         "required": ["number", "at", "kind", "text"],
