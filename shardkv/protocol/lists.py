@@ -75,7 +75,7 @@ class Listed(NamedTuple):
 
     @property
     def is_prefix(self) -> bool:
-        """Whether `key` is a common prefix. Such an entry has version 0 and no value."""
+        """Whether this entry of a listing is a common prefix, which has version 0 and no value."""
         return self.version == 0
 
     @property

@@ -265,6 +265,22 @@ def test_a_list_stays_within_its_prefix_whatever_place_it_names() -> None:
     with_users(story)
 
 
+def test_a_range_or_count_must_lie_within_a_readable_prefix() -> None:
+    async def story(world: Judged) -> None:
+        await world.ops.put_many(dict.fromkeys(("other/a", "web/a", "web/b", "web0"), "1"))
+        reader = world.clerk(READER)
+        assert await reader.count("web/") == await reader.count(start="web/", end="web0") == 2
+        page = await reader.list_page("web/", start="a", end="z", reverse=True)
+        assert [row.key for row in page.rows] == [b"web/b", b"web/a"]
+        for start, end in (("web/", None), ("web/", "web00"), ("other/", "web/b")):
+            with pytest.raises(NotAllowed):
+                await reader.count(start=start, end=end)
+            with pytest.raises(NotAllowed):
+                await reader.list_page(start=start, end=end, delimiter="/")
+
+    with_users(story)
+
+
 # Two users at one shard
 
 
