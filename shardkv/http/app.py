@@ -126,7 +126,7 @@ credential for that user.
 _OPERATE: Final = (
     AccessRule.OPERATE
 )  # Looking up an enum member is slow, and every request needs it.
-_LONG_RUNNING: Final = frozenset({"file", "list", "snapshot", "usage", "watch"})
+_LONG_RUNNING: Final = frozenset({"delete_range", "file", "list", "snapshot", "usage", "watch"})
 """Kinds of routes whose responses can be long-running."""
 
 

@@ -388,6 +388,42 @@ SNAPSHOT: Final[Spec] = {
         **problems(406, 408, 413, 415, 429, 503),
     },
 }
+DELETE_RANGE: Final[Spec] = {
+    "parameters": [
+        parameter("query", "prefix", "Delete the keys with this prefix.", {"type": "string"}),
+        parameter(
+            "query", "start", "Instead of a prefix, the first key to delete.", {"type": "string"}
+        ),
+        parameter(
+            "query", "end", "Instead of a prefix, the first key to keep.", {"type": "string"}
+        ),
+        parameter(
+            "query", "all_keys", "Required if every key would be deleted.", {"type": "boolean"}
+        ),
+        parameter("query", "dry_run", "Only count the keys.", {"type": "boolean"}),
+        {**TIMEOUT, "description": "Timeout for each step in seconds (default: 10)."},
+    ],
+    "responses": {
+        "200": {
+            "description": "The number of keys deleted, or a stream of running totals. The last "
+            'line of a stream is `{"end":true,...}`, or `{"problem":...}` if the delete failed. '
+            "The delete stops if the client disconnects.",
+            "content": {
+                JSON: {"schema": schema("DeleteAnswer")},
+                "application/x-ndjson": {"schema": {"type": "string"}},
+            },
+        },
+        **problems(406, 504),
+    },
+}
+DELETE_MANY: Final[Spec] = {
+    "parameters": [TIMEOUT],
+    "requestBody": json_body("SnapshotRequest", {"keys": ["draft/1", "draft/2"]}),
+    "responses": {
+        **document("DeleteAnswer", "Which keys existed. The deletes are not atomic."),
+        **problems(406, 408, 413, 414, 415, 504),
+    },
+}
 _QUERY_KEY: Final = {**KEY, "in": "query", "description": "The key."}
 OLD_GET: Final[Spec] = {
     "parameters": [_QUERY_KEY, CONSISTENCY, MAX_AGE, TIMEOUT, SESSION, IF_MATCH, KNOWN],

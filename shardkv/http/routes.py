@@ -9,6 +9,7 @@ from shardkv.access.rules import AccessRule
 from shardkv.http import openapi, usage
 from shardkv.http.actions import ActionHandlers
 from shardkv.http.conditions import accepted_headers
+from shardkv.http.deletes import DeleteHandlers
 from shardkv.http.files import FileHandlers
 from shardkv.http.key_watches import KeyWatches
 from shardkv.http.keys import KeyHandlers
@@ -58,6 +59,7 @@ _OPEN, _USER, _KEYS, _OPERATE = (
     AccessRule.OPERATE,
 )
 _TTL_HINT: Final = "use POST /renew to renew a key at a specific version"
+_MANY_HINT: Final = "for conditional or idempotent deletes, use POST /batch"
 _SEEN_HINT: Final = (
     "the seen parameter already makes the request conditional and prevents it from being "
     "applied twice"
@@ -112,6 +114,15 @@ ROUTES: Final = (
     Route(
         "GET", "/count", "list", ListHandler.count, _KEYS,
         "keys", "Count keys by prefix or range.", openapi.COUNT,
+    ),
+    Route(
+        "DELETE", "/kv", "delete_range", DeleteHandlers.range_, _KEYS,
+        "keys", "Delete a prefix or a range of keys, not atomically.", openapi.DELETE_RANGE,
+        _MANY_HINT,
+    ),
+    Route(
+        "POST", "/delete", "delete_many", DeleteHandlers.many, _KEYS,
+        "keys", "Delete several keys and report which existed.", openapi.DELETE_MANY, _MANY_HINT,
     ),
     Route(
         "GET", "/copies", "list", SiblingHandlers.keys, _KEYS,

@@ -76,6 +76,10 @@ PROBLEM: Final[Spec] = {
             "type": "integer",
             "description": "Zero-based index of the failed check in a transaction.",
         },
+        "deleted": {
+            "type": "integer",
+            "description": "Number of keys deleted before a delete of many keys failed.",
+        },
     },
 }
 COMPONENTS: Final[Mapping[str, Spec]] = {
@@ -313,6 +317,19 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
                     ]
                 },
             }
+        },
+        "additionalProperties": False,
+    },
+    "DeleteAnswer": {
+        "type": "object",
+        "properties": {
+            "deleted": {"type": "integer", "description": "Number of keys deleted."},
+            "would_delete": {"type": "integer", "description": "Replaces `deleted` in a dry run."},
+            "keys": {
+                "type": "array",
+                "description": "For a list of keys, one entry per distinct key, in order.",
+                "items": {"type": "object", "properties": {**_KEY, "existed": {"type": "boolean"}}},
+            },
         },
         "additionalProperties": False,
     },

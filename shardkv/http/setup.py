@@ -13,6 +13,7 @@ from shardkv.http.actions import ActionHandlers
 from shardkv.http.app import App
 from shardkv.http.authentication import RequestAuthenticator
 from shardkv.http.cluster_events import ClusterMonitor
+from shardkv.http.deletes import DeleteHandlers
 from shardkv.http.files import FileHandlers
 from shardkv.http.key_watches import KeyWatches
 from shardkv.http.keys import KeyHandlers
@@ -111,6 +112,7 @@ class NodeHttp:
             KeyHandlers(self._clerk, get_writes=config.get_writes, another=self._watches.another),
             TransactionHandlers(self._clerk),
             TtlHandlers(self._clerk),
+            DeleteHandlers(self._clerk),
             FileHandlers(self._clerk, wall_clock),
             ListHandler(self._clerk),
             SiblingHandlers(self._clerk),

@@ -184,7 +184,7 @@ class TransactionHandlers:
     async def snapshot(self, asked: RequestContext) -> Reply:
         """Handle `POST /snapshot`: read several keys at a single point in time."""
         timeout = _timeout_of(asked)
-        fields = json_of(await asked.body.read(BATCH_BODY_BYTES_MAX), {"keys": _keys}, "keys")
+        fields = json_of(await asked.body.read(BATCH_BODY_BYTES_MAX), {"keys": json_keys}, "keys")
         rows = await self._clerk(asked.by).snapshot(fields["keys"], timeout=timeout)
         await asked.by.still()
         shown = [row_document(Listed(key, row.version, row.value)) for key, row in rows.items()]
@@ -241,7 +241,7 @@ def _write(at: int, value: object) -> Written:
         raise BadRequest(f"operation {at} of the batch: {error.detail}", operation=at) from None
 
 
-def _keys(value: object, what: str) -> tuple[bytes, ...]:
+def json_keys(value: object, what: str) -> tuple[bytes, ...]:
     """Parse a list of keys, each a string or an object with `key_base64`."""
     keys: list[bytes] = []
     for at, one in enumerate(_several(value, what)):

@@ -41,6 +41,8 @@ WRITES = {
         {"idempotency-key"},
     ),
     ("POST", "/txn"): (b'{"then":[{"op":"put","key":"k","value":"2"}]}', set()),
+    ("DELETE", "/kv?prefix=old"): (b"", set()),
+    ("POST", "/delete"): (b'{"keys":["old"]}', set()),
     ("POST", "/add"): (b'{"key":"number"}', set()),
     ("POST", "/renew"): (b'{"keys":[["k",1]]}', set()),
     ("POST", "/set?key=k&value=2"): (b"", {"shardkv-ttl"}),

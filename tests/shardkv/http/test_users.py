@@ -57,6 +57,8 @@ WRITES: dict[str, Example] = {
     "DELETE /files/{key}": ("/files/web/f", b""),
     "POST /batch": ("/batch", {"operations": [PUT]}),
     "POST /txn": ("/txn", {"if": [{"key": "web/none", "version": 0}], "then": [PUT]}),
+    "DELETE /kv": ("/kv?prefix=web/old/", b""),
+    "POST /delete": ("/delete", {"keys": ["web/old"]}),
     "POST /add": ("/add", {"key": "web/n"}),
     "POST /renew": ("/renew", {"keys": [["web/a", 1]]}),
     "PUT /copies/{key}": ("/copies/web/a?seen=0", {"value": "1"}),

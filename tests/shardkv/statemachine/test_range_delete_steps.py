@@ -1,0 +1,110 @@
+"""Tests of single `DeleteRange` commands: bounds, retries, locks and the rows that they leave."""
+
+import pytest
+
+from shardctrler.types import ShardId
+from shardkv.protocol.commands import (
+    BatchWrite,
+    Check,
+    CheckKind,
+    DeleteRange,
+    Finish,
+    Op,
+    Prepare,
+    Raise,
+    TrackKeys,
+    TransactionId,
+)
+from shardkv.protocol.range_delete_codec import FORMAT, StepResult, decode_step
+from shardkv.types import ABSENT, LOCKED, Code, SessionId
+from tests.support.stores import S0, Group, delete, put, served
+
+KEYS = (b"a", b"k1", b"k3", b"k5", b"z")
+TRANSACTION = TransactionId(ShardId(1), SessionId(1), 1)
+
+
+def filled(level: int = FORMAT, value: bytes = b"v") -> tuple[Group, SessionId]:
+    """Return a group that stores `KEYS`, and an unused session."""
+    group = served()
+    group.apply(Raise(level))
+    group.apply(TrackKeys(S0, (b"k",)))
+    writer = group.open()
+    group.entry(*[put(writer, seq, key, value) for seq, key in enumerate(KEYS, 1)])
+    return group, group.open()
+
+
+def step(session: SessionId, seq: int, start: bytes = b"", keys_max: int = 9) -> DeleteRange:
+    return DeleteRange(S0, session, seq, 1, b"k", start, b"zz", keys_max)
+
+
+def result(group: Group, command: DeleteRange) -> StepResult:
+    answer = group.apply(command)
+    assert answer.code is Code.OK, answer
+    return decode_step(answer.facts)
+
+
+def left(group: Group) -> list[bytes]:
+    return [key for key in KEYS if group.get(key) != ABSENT]
+
+
+def test_a_retry_after_a_restart_gets_the_same_result_and_deletes_nothing() -> None:
+    group, session = filled()
+    assert result(group, step(session, 1, keys_max=2)) == (2, b"k5")
+    group.restart()
+
+    assert result(group, step(session, 1, keys_max=2)) == (2, b"k5")
+    assert left(group) == [b"a", b"k5", b"z"]
+    assert group.apply(step(session, 1, b"k5", 2)).code is Code.SEQUENCE_REUSED
+
+
+def test_bounds_beyond_the_authorized_prefix_have_no_effect() -> None:
+    group, session = filled()
+
+    assert result(group, step(session, 1, start=b"a")) == (3, None)
+    assert left(group) == [b"a", b"z"]
+
+
+def test_large_values_end_a_step_early() -> None:
+    group, session = filled(value=bytes(100_000))
+
+    assert result(group, step(session, 1)) == (1, b"k3")
+
+
+def test_a_step_leaves_the_same_versions_and_tombstones_as_single_deletes() -> None:
+    (ranged, session), (single, _) = filled(), filled()
+    ranged.apply(step(session, 1))
+    single.entry(*[delete(session, seq, key) for seq, key in enumerate(KEYS[1:4], 1)])
+
+    def without_sessions(group: Group) -> dict[bytes, bytes]:
+        return {key: row for key, row in group.copy(S0).items() if key[:1] not in b"bt"}
+
+    assert any(key.startswith(b"h") for key in without_sessions(single)), "tombstones exist"
+    assert without_sessions(ranged) == without_sessions(single)
+
+
+@pytest.mark.parametrize(
+    ("checks", "writes", "locked", "rest"),
+    [
+        ((), (BatchWrite(Op.PUT, b"k3", b"new"),), b"k3", 2),
+        ((), (BatchWrite(Op.PUT, b"k2", b"created"),), b"k2", 3),
+        ((Check(CheckKind.VERSION, b"k3", None),), (), b"k3", 2),
+    ],
+)
+def test_a_step_waits_for_a_prepared_transaction(
+    checks: tuple[Check, ...], writes: tuple[BatchWrite, ...], locked: bytes, rest: int
+) -> None:
+    group, session = filled()
+    prepared = group.apply(Prepare(S0, group.open(), 1, 1, TRANSACTION, 1, checks, writes))
+    assert prepared.code is Code.OK
+
+    assert result(group, step(session, 1)) == (1, locked)
+    assert group.apply(step(session, 2, locked)) == LOCKED
+    group.apply(Finish(S0, TRANSACTION, True))
+    assert result(group, step(session, 2, locked)) == (rest, None)
+
+
+def test_a_group_below_level_6_rejects_a_step() -> None:
+    group, session = filled(FORMAT - 1)
+
+    assert group.apply(step(session, 1)).code is Code.TOO_EARLY
+    assert left(group) == [*KEYS]
