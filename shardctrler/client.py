@@ -329,7 +329,7 @@ class ControllerClient:
         def differs(view: View) -> Adopt | None:
             return set_states_command(view, decide(view.directory), migrated=migrated)
 
-        return (await self._update_metadata(differs, timeout)).directory
+        return (await self.update_metadata(differs, timeout)).directory
 
     async def set_replication_factor(
         self,
@@ -349,13 +349,13 @@ class ControllerClient:
             after = decide(before)
             return None if after == before else set_replication_factors_command(view, after)
 
-        return replication_factors_in((await self._update_metadata(differs, timeout)).directory)
+        return replication_factors_in((await self.update_metadata(differs, timeout)).directory)
 
     async def let_grow(self, by_itself: bool, *, timeout: float | None = None) -> None:
         """Enable or disable automatic scale-out to new nodes. See `growth.py`."""
-        await self._update_metadata(lambda view: set_auto_grow_command(view, by_itself), timeout)
+        await self.update_metadata(lambda view: set_auto_grow_command(view, by_itself), timeout)
 
-    async def _update_metadata(
+    async def update_metadata(
         self, differs: Callable[[View], Adopt | None], timeout: float | None
     ) -> View:
         """Read the view and apply `differs` until it returns None, retrying after conflicts."""

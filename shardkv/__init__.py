@@ -82,6 +82,7 @@ if TYPE_CHECKING:
         RequestNameReused,
         ShardKVError,
         StoreInUse,
+        TokenExpired,
         TooManyLogins,
         TooStale,
         TransactionCount,
@@ -208,6 +209,7 @@ __all__ = [
     "PermissionDenied",
     "StoreInUse",
     "TooManyIdempotencyKeys",
+    "TokenExpired",
     "TooManyLogins",
     "TooStale",
     "TransactionCount",
@@ -250,7 +252,7 @@ _EXPORTS = {
     "IncompatibleCluster InvalidArgument KeyEmpty KeyTooLong LockLost LockTimeout NamesFull "
     "NotAllowed NotANumber NotLoggedIn NotOneShard OutcomeUnknown Overloaded RequestNameReused "
     "ShardKVError StoreInUse TooManyLogins TooStale TransactionCount TransactionTooLong "
-    "TtlOutOfRange Unavailable ValueTooLong VersionMismatch VersionOutOfRange "
+    "TokenExpired TtlOutOfRange Unavailable ValueTooLong VersionMismatch VersionOutOfRange "
     "IdempotencyKeyReused=RequestNameReused InvalidCredentials=WrongLogin "
     "PermissionDenied=NotAllowed TooManyIdempotencyKeys=NamesFull Unauthenticated=NotLoggedIn",
     "shardkv.file_errors": "FileDamaged FileError FileExists=FileIsThere FileNotWritten "

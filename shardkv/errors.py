@@ -43,6 +43,7 @@ ShardKVError
 ├── NotAllowed             permission denied; neither this nor an earlier attempt was applied
 │   └── NotLoggedIn        the cluster requires authentication
 │       └── WrongLogin     the credentials are invalid
+│           └── TokenExpired  the token is past its expiry time
 ├── StepRefused            a configuration or migration step is out of order (internal)
 ├── Closed                 the client or store was already closed; nothing was sent
 │   └── Forked             the object belongs to the parent of this forked process
@@ -617,6 +618,14 @@ class WrongLogin(NotLoggedIn):
     def __init__(self) -> None:
         # Wire format: clients compare this text to choose the exception (`access/rules.py`).
         super().__init__("no user has this name and secret")
+
+
+class TokenExpired(WrongLogin):
+    """The token is past its expiry time. Only the holder of the correct token gets this error."""
+
+    def __init__(self) -> None:
+        # Wire format: clients compare this text to choose the exception (`access/rules.py`).
+        NotLoggedIn.__init__(self, "the token has expired; ask an operator for a new one")
 
 
 class Closed(ShardKVError):

@@ -101,6 +101,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     access.VERSION: Rpc(AccessRule.USER, Startup.ANSWERED),
     access.CALLERS: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     access.TABLE: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
+    access.USAGE: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     # Monitoring
     admin.STATUS: Rpc(AccessRule.USER, Startup.ANSWERED),
     admin.LOAD: Rpc(AccessRule.USER, Startup.ANSWERED),
@@ -130,13 +131,14 @@ RPCS: Final[Mapping[str, Rpc]] = {
     admin.BEAT_2: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.SILENT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     # Backup
-    backup.STILL: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    backup.STILL: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.OPEN: Rpc(
-        AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=backup.OpenSnapshot
+        AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=backup.OpenSnapshot
     ),
-    backup.NEXT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
-    backup.CLOSE: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
-    backup.SETTINGS: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
+    backup.NEXT: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
+    backup.CLOSE: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
+    backup.SETTINGS: Rpc(AccessRule.BACKUP, Startup.ANSWERED),
+    backup.DONE: Rpc(AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=admin.Nothing),
     # Replica verification
     verify.BEGIN: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     verify.MARK: Rpc(AccessRule.OPERATE, Startup.DEFERRED),

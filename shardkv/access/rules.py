@@ -10,7 +10,14 @@ from typing import Final
 from labrpc.errors import Refused
 from shardkv.access.permissions import KeyPermissions, RequiredPermission
 from shardkv.access.table import ANYBODY, User
-from shardkv.errors import NotAllowed, NotLoggedIn, ShardKVError, Unavailable, WrongLogin
+from shardkv.errors import (
+    NotAllowed,
+    NotLoggedIn,
+    ShardKVError,
+    TokenExpired,
+    Unavailable,
+    WrongLogin,
+)
 from shardkv.util.text import shown
 
 KEY_CHARACTERS_MAX: Final = 64
@@ -23,6 +30,7 @@ class AccessRule(Enum):
     OPEN = "no authentication"
     USER = "an authenticated user, with any or no permissions"
     KEYS = "an authenticated user with permission for the keys in the call"
+    BACKUP = "the backup or operate permission"
     OPERATE = "the operate permission"
 
 
@@ -39,11 +47,13 @@ def check(rule: AccessRule | None, user: User) -> None:
     if user.operates or rule is AccessRule.OPEN:
         return
     if user.name == ANYBODY and (
-        rule is None or rule is AccessRule.OPERATE or not user.reach.reads
+        rule in (None, AccessRule.OPERATE, AccessRule.BACKUP) or not user.reach.reads
     ):
         raise NotLoggedIn
     if rule is None or rule is AccessRule.OPERATE:
         raise denial_message(user.name, "operate this cluster")
+    if not user.backs_up and rule is AccessRule.BACKUP:
+        raise denial_message(user.name, "back up this cluster")
 
 
 def is_allowed(rule: AccessRule | None, user: User) -> bool:
@@ -96,7 +106,7 @@ def to_rpc_refusal(error: ShardKVError, version: int) -> Refused:
 
 def parse_denial(why: str) -> NotAllowed:
     """Reconstruct the error from the text of a denial."""
-    known = (error for error in (NotLoggedIn(), WrongLogin()) if str(error) == why)
+    known = (error for error in (NotLoggedIn(), WrongLogin(), TokenExpired()) if str(error) == why)
     return next(known, NotAllowed(why))
 
 
@@ -106,5 +116,5 @@ def from_rpc_refusal(said: Refused) -> NotAllowed | None:
         return NotAllowed(said.message)
     if said.code != _ASKED_WHO:
         return None
-    wrong = WrongLogin()
-    return wrong if said.message == str(wrong) else NotLoggedIn(said.message)
+    error = parse_denial(said.message)
+    return error if isinstance(error, NotLoggedIn) else NotLoggedIn(said.message)

@@ -3,12 +3,17 @@
     [1, salt, [[name, flags, [read prefix, ...], [write prefix, ...], [certificate name, ...],
                 [[kind, SHA-256], ...]], ...]]
 
+Format 2 adds the backup permission to the flags, and an expiry time to each secret:
+`[kind, SHA-256, expires]`. A table is encoded in format 2 only while it uses one of these. Version
+0.3.0 rejects that format as a whole, so it can neither ignore the new fields nor drop them in a
+rewrite: its nodes admit no clients, and its CLI changes no users.
+
 The first user is `anybody`, which represents unauthenticated clients. There is no separate switch
 for authentication. It is off while `anybody` has the operate permission, which is the default
 (`OPEN`), and is turned on by revoking that permission.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
@@ -31,8 +36,11 @@ PREFIXES_MAX: Final = 16
 PREFIX_BYTES_MAX: Final = 256
 CERTIFICATE_NAMES_MAX: Final = 8
 SECRETS_MAX: Final = 4
-_FORMAT: Final = 1
+TOKEN_ID_BYTES: Final = 8
+TIME_MAX: Final = 253_402_300_799
+"""The latest time that can be stored and printed: the end of the year 9999."""
 _OPERATES: Final = 1
+_BACKS_UP: Final = 2
 
 
 class SecretKind(IntEnum):
@@ -47,6 +55,16 @@ class StoredSecret(NamedTuple):
 
     kind: SecretKind
     digest: bytes
+    expires: int = 0
+    """The time from which a token is rejected, in seconds since the epoch, or 0 for never."""
+
+    @property
+    def id(self) -> bytes:
+        """An identifier that reveals nothing about a token, because tokens are random."""
+        return self.digest[:TOKEN_ID_BYTES]
+
+    def is_expired(self, now: float) -> bool:
+        return 0 < self.expires <= now
 
 
 class User(NamedTuple):
@@ -54,16 +72,20 @@ class User(NamedTuple):
 
     name: str
     operates: bool = False
-    """Whether the user has every permission.
-
-    A user who can take a backup or add a replica has access to all data anyway.
-    """
+    """Whether the user has every permission."""
     reads: tuple[bytes, ...] = ()
     """The readable key prefixes. An empty prefix covers every key."""
     writes: tuple[bytes, ...] = ()
     certificates: tuple[str, ...] = ()
     """The certificate names that authenticate as this user. They must match exactly."""
     secrets: tuple[StoredSecret, ...] = ()
+    backs_up: bool = False
+    """Whether the user may take backups, which contain all data, without being an operator."""
+
+    @property
+    def tokens(self) -> tuple[StoredSecret, ...]:
+        """The user's tokens, oldest first."""
+        return tuple(secret for secret in self.secrets if secret.kind is SecretKind.TOKEN)
 
     @property
     def may_log_in(self) -> bool:
@@ -90,6 +112,14 @@ class UserTable(NamedTuple):
     @property
     def anybody(self) -> User:
         return self.users[0]
+
+    @property
+    def format(self) -> int:
+        """The oldest format that can represent the table."""
+        is_extended = any(
+            user.backs_up or any(secret.expires for secret in user.secrets) for user in self.users
+        )
+        return 2 if is_extended else 1
 
     def user(self, name: str) -> User | None:
         return next((user for user in self.users if user.name == name), None)
@@ -118,6 +148,10 @@ class UserIndex:
         self.table = table
         self._by_name = {user.name: user for user in table.users}
         self._by_certificate = {name: user for user in table.users for name in user.certificates}
+        held = [token for user in table.users for token in user.tokens]
+        self.token_ids = frozenset(token.id for token in held)
+        self.expiries = tuple(sorted(token.expires for token in held if token.expires))
+        """The expiry times of all tokens that have one, in ascending order."""
 
     @property
     def is_open(self) -> bool:
@@ -133,12 +167,17 @@ class UserIndex:
         return self._by_name.get(name)
 
     def shown(self, credential: Credential) -> User | None:
-        """Return the user that a credential authenticates, or None if it is invalid."""
+        """Return the user that a credential belongs to, even if it has expired, or None."""
+        found = self.match(credential)
+        return None if found is None else found[0]
+
+    def match(self, credential: Credential) -> tuple[User, StoredSecret] | None:
+        """Return a credential's user and stored secret, or None. The caller checks the expiry."""
         user = self._by_name.get(credential.name)
         # An unknown name takes as long as a wrong secret, so timing does not reveal user names.
         kept = user.secrets if user is not None and user.secrets else _NO_SECRETS
-        same = [tokens.digest_matches(secret.digest, credential.secret) for secret in kept]
-        return user if any(same) else None
+        same = [one for one in kept if tokens.digest_matches(one.digest, credential.secret)]
+        return (user, same[0]) if user is not None and same else None
 
     def named(self, certificate: Iterable[str]) -> User | None:
         """Return the user that has one of these certificate names, or None."""
@@ -157,6 +196,11 @@ def check_table(table: UserTable) -> None:
         raise InvalidArgument(f"user names must be unique, and {ANYBODY} must be first")
     if table.anybody.may_log_in:
         raise InvalidArgument(f"{ANYBODY} is the unauthenticated user and cannot have credentials")
+    if table.anybody.backs_up:
+        raise InvalidArgument(
+            f"{ANYBODY} is the unauthenticated user and cannot have the backup permission; run "
+            "`shardkv user add NAME --backup --token FILE`"
+        )
     certificates = [name for user in table.users for name in user.certificates]
     if len(set(certificates)) != len(certificates):
         raise InvalidArgument("a certificate name must not belong to more than one user")
@@ -169,18 +213,20 @@ def check_table(table: UserTable) -> None:
 
 def encode_table(table: UserTable) -> bytes:
     """Encode a table. Raise `InvalidArgument` if it exceeds the size limit."""
+    version = table.format
+    fields = 2 if version == 1 else 3
     users = [
         [
             user.name,
-            _OPERATES if user.operates else 0,
+            (_OPERATES if user.operates else 0) | (_BACKS_UP if user.backs_up else 0),
             list(user.reads),
             list(user.writes),
             list(user.certificates),
-            [[int(secret.kind), secret.digest] for secret in user.secrets],
+            [[int(kind), digest, expires][:fields] for kind, digest, expires in user.secrets],
         ]
         for user in table.users
     ]
-    packed: bytes = msgpack.packb([_FORMAT, table.salt, users])
+    packed: bytes = msgpack.packb([version, table.salt, users])
     if len(packed) > TABLE_BYTES_MAX:
         raise InvalidArgument(
             f"the user table must be at most {TABLE_BYTES_MAX} bytes, got {len(packed)}"
@@ -201,9 +247,9 @@ def decode_table(data: bytes) -> UserTable:
         row = msgpack.unpackb(data)
     except (ValueError, msgpack.UnpackException) as error:
         raise BadCommand("the user table is not valid msgpack") from error
-    if type(row) is not list or len(row) != 3 or row[0] != _FORMAT:
+    if type(row) is not list or len(row) != 3 or row[0] not in (1, 2):
         raise BadCommand("the user table has an unsupported format")
-    table = UserTable(raw("salt", SALT_BYTES)(row[1]), _users(row[2]))
+    table = UserTable(raw("salt", SALT_BYTES)(row[1]), _users(row[0])(row[2]))
     check_table(table)
     return table
 
@@ -223,32 +269,28 @@ def _user(
         tuple(writes),
         tuple(certificates),
         tuple(secrets),
+        bool(flags & _BACKS_UP),
     )
 
 
-def _secret(kind: int, digest: bytes) -> StoredSecret:
+def _secret(kind: int, digest: bytes, expires: int = 0) -> StoredSecret:
     if len(digest) != SECRET_BYTES:
         raise BadCommand(f"invalid digest length: {len(digest)} bytes")
-    return StoredSecret(SecretKind(kind), digest)
+    return StoredSecret(SecretKind(kind), digest, expires)
 
 
-_prefixes: Final = each("prefixes", raw("prefix", PREFIX_BYTES_MAX), 0, PREFIXES_MAX)
-_users: Final = each(
-    "users",
-    array(
+def _users(version: int) -> Callable[[object], tuple[User, ...]]:
+    """Return the decoder for the users of a table in this format."""
+    prefixes = each("prefixes", raw("prefix", PREFIX_BYTES_MAX), 0, PREFIXES_MAX)
+    expiry = () if version == 1 else (whole("expires", 0, TIME_MAX),)
+    secret = array(_secret, whole("kind", 1, max(SecretKind)), raw("digest", SECRET_BYTES), *expiry)
+    user = array(
         _user,
         name("name"),
-        whole("flags", 0, _OPERATES),
-        _prefixes,
-        _prefixes,
+        whole("flags", 0, _OPERATES if version == 1 else _OPERATES | _BACKS_UP),
+        prefixes,
+        prefixes,
         each("certificate names", name("certificate name"), 0, CERTIFICATE_NAMES_MAX),
-        each(
-            "secrets",
-            array(_secret, whole("kind", 1, max(SecretKind)), raw("digest", SECRET_BYTES)),
-            0,
-            SECRETS_MAX,
-        ),
-    ),
-    1,
-    USERS_MAX,
-)
+        each("secrets", secret, 0, SECRETS_MAX),
+    )
+    return each("users", user, 1, USERS_MAX)

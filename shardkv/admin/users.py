@@ -10,6 +10,9 @@ so a node that cannot authenticate would be partitioned from the others. Every r
 therefore respond to `access.version`, and all nodes must be able to authenticate each other, either
 by requested client certificates or by a shared secret. The same check runs before authentication is
 enabled on an open cluster, because a node that misses the change would stay open.
+
+**The first expiring token or backup permission also requires every node**, because it changes the
+table's format (`access/table.py`), and a node that cannot read the table rejects all clients.
 """
 
 import asyncio
@@ -45,7 +48,7 @@ from shardkv.datadir.node_secret import FILE as SECRET_FILE
 from shardkv.diagnosis.survey import ask_all
 from shardkv.errors import InvalidArgument, Unavailable, Unfinished
 from shardkv.protocol import access
-from shardkv.protocol.access import AccessStatus, ConnectedClients
+from shardkv.protocol.access import AccessStatus, ConnectedClients, TokenUsage
 from shardkv.util.text import quoted
 
 NODES_SECONDS: Final = 5.0
@@ -63,6 +66,7 @@ class UserPermissions(NamedTuple):
     operates: bool = False
     reads: tuple[bytes, ...] = ()
     writes: tuple[bytes, ...] = ()
+    backs_up: bool = False
 
 
 NO_PERMISSIONS: Final = UserPermissions()
@@ -109,7 +113,11 @@ def with_permissions(table: UserTable, name: str, rights: UserPermissions) -> Us
     if (longest := max(map(len, (*reads, *writes)), default=0)) > PREFIX_BYTES_MAX:
         raise InvalidArgument(f"a prefix is limited to {PREFIX_BYTES_MAX} bytes, got {longest}")
     user = require_user(table, name)
-    return table.with_user(user._replace(operates=rights.operates, reads=reads, writes=writes))
+    return table.with_user(
+        user._replace(
+            operates=rights.operates, reads=reads, writes=writes, backs_up=rights.backs_up
+        )
+    )
 
 
 def with_certificates(table: UserTable, name: str, certificates: Iterable[str]) -> UserTable:
@@ -122,17 +130,21 @@ def with_certificates(table: UserTable, name: str, certificates: Iterable[str]) 
     return table.with_user(require_user(table, name)._replace(certificates=names))
 
 
-def with_token(table: UserTable, token: Credential) -> UserTable:
-    """Return the table with a token added for its user. Existing tokens remain valid."""
+def with_token(table: UserTable, token: Credential, expires: int = 0) -> UserTable:
+    """Return the table with a token added for its user. Existing tokens remain valid.
+
+    Args:
+        expires: The token's expiry time in seconds since the epoch, or 0 for never.
+    """
     user = require_user(table, token.name)
-    return _with_secrets(table, user, (*user.secrets, _stored(SecretKind.TOKEN, token)))
+    new = _stored(SecretKind.TOKEN, token)._replace(expires=expires)
+    return _with_secrets(table, user, (*user.secrets, new))
 
 
 def without_old_tokens(table: UserTable, name: str, *, keep: int = 1) -> UserTable:
     """Return the table with all but the `keep` newest tokens of a user removed."""
     user = require_user(table, name)
-    held = [secret for secret in user.secrets if secret.kind is SecretKind.TOKEN]
-    old = held[: max(0, len(held) - keep)]
+    old = user.tokens[: max(0, len(user.tokens) - keep)]
     return _with_secrets(table, user, [secret for secret in user.secrets if secret not in old])
 
 
@@ -223,6 +235,17 @@ def _check_secrets(heard: Mapping[str, AccessStatus]) -> None:
         )
 
 
+class LastUsed(NamedTuple):
+    """When each token was last used on any node that reported."""
+
+    times: Mapping[bytes, int]
+    """Seconds since the epoch, by token ID."""
+    older: tuple[str, ...]
+    """Nodes whose version does not track tokens."""
+    silent: tuple[str, ...]
+    """Nodes that did not respond."""
+
+
 class UserChangeResult(NamedTuple):
     """The result of a change to the user table."""
 
@@ -288,6 +311,45 @@ class UserAdmin:
         )
         return {node: said[address] for node, address in nodes.items()}
 
+    async def last_used(self) -> LastUsed:
+        """Collect the last-use times of tokens from all registered nodes."""
+        return await self._last_used(await self._nodes())
+
+    async def _last_used(self, nodes: Mapping[str, str]) -> LastUsed:
+        answers = await ask_all(self._transport, list(nodes.values()), access.USAGE, TokenUsage)
+        times: dict[bytes, int] = {}
+        older: list[str] = []
+        silent: list[str] = []
+        for node, address in nodes.items():
+            said = answers[address]
+            if isinstance(said, TokenUsage):
+                for token, seconds in said.last_used:
+                    times[token] = max(seconds, times.get(token, 0))
+            else:
+                (older if _is_older(said) else silent).append(node)
+        return LastUsed(times, tuple(older), tuple(silent))
+
+    async def _check_format_2(self, nodes: Mapping[str, str]) -> None:
+        """Check that every node reads table format 2, as those that serve `access.usage` do."""
+        loop = asyncio.get_running_loop()
+        until = loop.time() + NODES_SECONDS
+        found = await self._last_used(nodes)
+        while found.silent and loop.time() < until:
+            await asyncio.sleep(LOOK_SECONDS)
+            found = await self._last_used(nodes)
+        needs = (
+            "nothing was changed: expiring tokens and the backup permission require every node "
+            "to support them, but"
+        )
+        if found.older:
+            does = "runs an older version; upgrade it" if len(found.older) == 1 else _RUN_OLDER
+            raise InvalidArgument(f"{needs} {', '.join(found.older)} {does} first")
+        if found.silent:
+            raise Unfinished(
+                f"{needs} {', '.join(found.silent)} did not respond. Start any node that is "
+                "down, or run `shardkv ctl forget` if it is permanently lost"
+            )
+
     async def _prepared(self, before: UserIndex, edit: Edit, nodes: Mapping[str, str]) -> UserTable:
         salt = before.table.salt or self._draw(tokens.SALT_BYTES)
         table = edit(before.table._replace(salt=salt))
@@ -299,6 +361,8 @@ class UserAdmin:
         if not before.version or (before.is_open and not table.anybody.operates):
             answers = await self._heard(nodes, _is_answer, lambda said: all(map(_is_answer, said)))
             check_nodes(answers, table)
+        if table.format > before.table.format:
+            await self._check_format_2(nodes)
         return table
 
     async def _nodes(self) -> dict[str, str]:

@@ -79,15 +79,20 @@ def check_target(directory: Path) -> Path:
 class BackupWriter:
     """A `ChunkSink` that writes one backup. Call `finish` to commit it or `abandon` to remove it.
 
+    Args:
+        staging: The name of the temporary directory for a backup that is subject to retention
+            (`retention.py`). Other backups use `DIR.partial`.
+
     Raises:
         ConfigError, BackupFailed: See `check_target`.
         DataInUse: Another process is writing a backup there.
         OSError: The disk is full, or the location is not writable.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, staging: str = "") -> None:
         directory = self._directory = check_target(directory)
-        self._aside = directory.with_name(directory.name + PARTIAL)
+        self._aside = directory.with_name(staging or directory.name + PARTIAL)
+        self._rotated_as = directory.name if staging else ""
         self._is_whole = False
         if self._aside.is_symlink():
             raise ConfigError(f"{quoted(str(self._aside))} is a symbolic link; remove it")
@@ -101,6 +106,11 @@ class BackupWriter:
         except BaseException:
             os.close(self._lock)
             raise
+
+    @property
+    def directory(self) -> Path:
+        """The path of the backup once it is committed."""
+        return self._directory
 
     def begin(self, gid: GroupId) -> None:
         """Start or restart a group's file."""
@@ -143,6 +153,7 @@ class BackupWriter:
             groups=groups,
             nodes=cut.nodes,
             settings=settings,
+            rotated_as=self._rotated_as,
         )
         # An earlier cut may have included a group that has since left.
         for path in self._aside.iterdir():

@@ -6,8 +6,8 @@
 The first line has the same layout in all formats, so an older version can detect a format that it
 does not support. A directory whose manifest is missing or has the wrong hash is not a backup.
 
-`nodes` and `settings` are optional fields of format 1. Versions that do not know them ignore them,
-so they can still restore the data of a newer backup.
+`nodes`, `settings` and `rotated_as` are optional fields of format 1. Versions that do not know them
+ignore them, so they can still restore the data of a newer backup.
 """
 
 import hashlib
@@ -66,6 +66,7 @@ class Manifest:
     groups: tuple[GroupFile, ...]  # the controller first, then by group ID
     nodes: int = 0  # the cluster's node count; 0 if the backup's version did not record it
     settings: Carried | None = None  # None if the backup's version did not record them
+    rotated_as: str = ""  # the name that `backup --keep` gave it; "" if it must never be pruned
 
 
 def file_name(gid: int) -> str:
@@ -78,6 +79,8 @@ def encode(manifest: Manifest) -> bytes:
         del fields["nodes"]
     if manifest.settings is None:
         del fields["settings"]
+    if not manifest.rotated_as:
+        del fields["rotated_as"]
     body = json.dumps(fields, indent=1, sort_keys=True).encode() + b"\n"
     head = b"%s %d %s\n" % (_MAGIC, FORMAT, hashlib.sha256(body).hexdigest().encode())
     return head + body
@@ -126,6 +129,7 @@ def _checked(content: dict[str, Any]) -> Manifest:
         groups=groups,
         nodes=_number(content.get("nodes", 0)),
         settings=_settings(content["settings"]) if "settings" in content else None,
+        rotated_as=_text(content["rotated_as"]) if "rotated_as" in content else "",
     )
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import sys
+import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -12,11 +13,14 @@ import click
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardkv.admin.cluster_init import BASE_PORT_DEFAULT, NODES_MAX, REPLICAS_MAX
-from shardkv.backup import files
+from shardkv.backup import files, retention
+from shardkv.backup.completion import report_completion
 from shardkv.backup.create import CALL_SECONDS, BackupCreator
 from shardkv.backup.manifest import Manifest
 from shardkv.cli.connection import ClusterConnection, controller
+from shardkv.cli.failures import refused
 from shardkv.cli.hinted_writes import not_backed_up, prefixes_of
+from shardkv.cli.options import single_option
 from shardkv.cli.request import (
     PathType,
     Request,
@@ -38,6 +42,7 @@ RATE_DEFAULT: Final = 24
 NICENESS: Final = 5
 """Niceness increment, so that a backup on a cluster machine does not take CPU from the nodes."""
 RATE_MAX: Final = 10_000
+KEEP_MAX: Final = 100_000
 WAIT_SECONDS: Final = 30.0
 PROGRESS_SECONDS: Final = 1.0
 VERIFY: Final = "verify"
@@ -48,6 +53,7 @@ VERIFY: Final = "verify"
 Examples:
   shardkv backup ./backup-1
   shardkv backup ./backup-1 --rate 8 --wait 120
+  shardkv backup ./backups --keep 7
   shardkv backup verify ./backup-1
 """
 )
@@ -68,12 +74,23 @@ Examples:
     metavar="SECONDS",
     help="How long to wait for shard migrations to finish.",
 )
+@single_option(
+    "--keep",
+    type=WholeNumber(1, KEEP_MAX),
+    metavar="COUNT",
+    help="Write a timestamped backup inside DIR, then delete all but the newest COUNT.",
+)
 @cluster_options
-def backup(request: Request, words: tuple[str, ...], rate: int, wait: float) -> None:
+def backup(
+    request: Request, words: tuple[str, ...], rate: int, wait: float, keep: int | None
+) -> None:
     """Back up a running cluster to DIR, which must be new or empty.
 
     The cluster keeps serving reads and writes. The backup contains every write that was
     acknowledged before it started, except undelivered hinted writes, which the command reports.
+
+    With --keep, DIR holds a series of backups. Old ones are deleted only after the new one is
+    complete, and only if --keep created them for the same cluster.
 
     With `verify`, check the integrity of an existing backup and summarize its contents. This does
     not need a cluster.
@@ -90,21 +107,34 @@ def backup(request: Request, words: tuple[str, ...], rate: int, wait: float) -> 
         )
     directory = PathType().convert(rest[0], None, None)
     if verifying:
-        manifest, _ = files.verify(directory, _tell)
-    else:
+        if keep is not None:
+            raise click.UsageError("--keep cannot be combined with `verify`")
+        _print(request, directory, files.verify(directory, _tell)[0])
+        return
+    if keep is None:
         writer = files.BackupWriter(directory.absolute())
-        try:
-            manifest = run(_take(request, writer, rate, wait))
-        except BaseException:
-            writer.abandon()
-            raise
-    _print(request, directory, manifest)
+    else:
+        writer = retention.start_backup(directory.absolute(), time.time())
+    try:
+        manifest = run(_take(request, writer, rate, wait))
+    except BaseException:
+        writer.abandon()
+        raise
+    if keep is None:
+        _print(request, directory, manifest)
+        return
+    pruned = retention.prune(writer.directory, keep)
+    for line in pruned.skipped:
+        _tell(line)
+    _print(request, directory / writer.directory.name, manifest, pruned.removed)
+    if pruned.failed:
+        raise refused(f"the backup is complete, but {'; '.join(pruned.failed)}")
 
 
 async def _take(request: Request, writer: files.BackupWriter, rate: int, wait: float) -> Manifest:
     os.nice(NICENESS)
     async with controller(request, "backup") as (client, reached):
-        reached.needs_operator()
+        reached.needs_backup_permission()
         for line in await not_backed_up(reached):
             _tell(line)
         settings = await _settings_of(reached)
@@ -113,9 +143,13 @@ async def _take(request: Request, writer: files.BackupWriter, rate: int, wait: f
         try:
             cut = await taker.take(writer, settle_seconds=wait)
             made = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-            return writer.finish(cut, cluster=reached.cluster, made=made, settings=settings)
+            manifest = writer.finish(cut, cluster=reached.cluster, made=made, settings=settings)
         finally:
             await cancel_and_wait(watch)
+        nodes = dict.fromkeys((*(one.to for one in cut.sources.values()), *reached.addresses))
+        if why := await report_completion(reached.transport, nodes):
+            _tell(f"the backup is complete, but its time was not recorded for monitoring: {why}")
+        return manifest
 
 
 async def _settings_of(reached: ClusterConnection) -> Carried | None:
@@ -165,7 +199,9 @@ def _tell(line: str) -> None:
     click.echo(f"shardkv backup: {line}", err=True)
 
 
-def _print(request: Request, directory: Path, manifest: Manifest) -> None:
+def _print(
+    request: Request, directory: Path, manifest: Manifest, pruned: list[str] | None = None
+) -> None:
     total = sum(group.bytes for group in manifest.groups)
     keys = sum(group.keys for group in manifest.groups)
     if request.as_json:
@@ -183,6 +219,7 @@ def _print(request: Request, directory: Path, manifest: Manifest) -> None:
                     {"gid": g.gid, "index": g.index, "keys": g.keys, "bytes": g.bytes}
                     for g in manifest.groups
                 ],
+                **({} if pruned is None else {"pruned": pruned}),
             }
         )
         return
@@ -196,6 +233,7 @@ def _print(request: Request, directory: Path, manifest: Manifest) -> None:
             f"{name}: entry {group.index}, {group.keys} keys, {group.sessions} sessions, "
             f"{group.bytes} bytes"
         )
+    lines += [f"pruned {name}" for name in pruned or ()]
     sys.stdout.write("\n".join(lines) + "\n")
 
 

@@ -53,6 +53,11 @@ class ClusterConnection:
         if self.who is not None and not self.who.operates:
             raise denial_message(self.who.name, "operate this cluster")
 
+    def needs_backup_permission(self) -> None:
+        """Like `needs_operator`, but the backup permission is also sufficient."""
+        if self.who is not None and not (self.who.operates or self.who.backs_up):
+            raise denial_message(self.who.name, "back up this cluster")
+
     async def survey(self) -> Survey:
         """Query the status of every node once. Raises NotAllowed; see `check_authenticated`."""
         found = await self._survey()

@@ -7,7 +7,6 @@ stored.
 import getpass
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -21,7 +20,7 @@ from shardkv.cli.request import Request, cluster_options, print_result, run
 from shardkv.client import credentials
 from shardkv.client.credentials import Login, fetch_identity
 from shardkv.datadir.cluster_file import replace_file
-from shardkv.errors import Unavailable, WrongLogin
+from shardkv.errors import TokenExpired, Unavailable, WrongLogin
 from shardkv.protocol.access import Identity
 from shardkv.settings import sources
 from shardkv.settings.secret_files import StdinSecret, path_of, read_stream
@@ -100,10 +99,14 @@ def _accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credentia
     """Return the first token that the cluster accepts, and its user. Raises WrongLogin."""
     clear = credentials.allows_cleartext_login(sources.environment())
     for token in tokens:
-        with suppress(WrongLogin):
+        try:
             who = run(who_asks(request, Login(token, may_be_seen=clear)))
-            if who.name == token.name:  # A cluster without authentication ignores a wrong secret.
-                return token, who
+        except TokenExpired:
+            raise
+        except WrongLogin:
+            continue
+        if who.name == token.name:  # A cluster without authentication ignores a wrong secret.
+            return token, who
     raise WrongLogin
 
 
@@ -193,6 +196,8 @@ def format_permissions(user: User | Identity) -> str:
         for verb, prefixes in (("write", user.writes), ("read", user.reads))
         if prefixes
     ]
+    if user.backs_up:
+        parts.append("take backups")
     if parts:
         return " and ".join(parts)
     return "do nothing" if user.name == ANYBODY else "view the cluster status, but no keys"
@@ -203,6 +208,7 @@ def user_json(user: User | Identity) -> dict[str, object]:
     return {
         "user": user.name,
         "operates": bool(user.operates),
+        "backup": bool(user.backs_up),
         "read": [shown(prefix) for prefix in user.reads],
         "write": [shown(prefix) for prefix in user.writes],
     }

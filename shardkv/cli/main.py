@@ -233,6 +233,7 @@ USER_COMMANDS: Final = {
     "add": ("shardkv.cli.users:add", "Create a user."),
     "set": ("shardkv.cli.users:set_", "Replace a user's permissions."),
     "token": ("shardkv.cli.users:token", "Issue a new token or revoke old ones."),
+    "tokens": ("shardkv.cli.user_tokens:tokens", "Show when tokens expire and were last used."),
     "password": ("shardkv.cli.users:password", "Change a user's password."),
     "remove": ("shardkv.cli.users:remove", "Remove a user and close its connections."),
     "list": ("shardkv.cli.users:list_", "List users and their permissions."),

@@ -5,11 +5,14 @@ them. Passwords are read from a prompt or standard input, and tokens are written
 """
 
 import dataclasses
+import math
 import os
 import secrets
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from functools import wraps
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -37,7 +40,15 @@ from shardkv.cli.login import (
 )
 from shardkv.cli.main import ACCESS_COMMANDS, USER_COMMANDS, LazyGroup
 from shardkv.cli.options import escaped_option, key_bytes, single_option
-from shardkv.cli.request import PathType, Request, cluster_options, print_json, print_result, run
+from shardkv.cli.request import (
+    PathType,
+    Request,
+    Seconds,
+    cluster_options,
+    print_json,
+    print_result,
+    run,
+)
 from shardkv.client.credentials import read_file
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.access import GATEWAY_ITSELF, ConnectedClient, ConnectedClients
@@ -48,6 +59,7 @@ from shardkv.util.text import quoted, shown
 
 SENDER: Final = "shardkv-user"
 """The sender name of these commands, used to exclude them from the list of connected clients."""
+TOKEN_SECONDS_MAX: Final = 3650 * 86400
 _FATE: Final = ("rejected", "allowed")
 
 
@@ -130,6 +142,11 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
     @click.option("--read-all", is_flag=True, help="Allow reading every key.")
     @click.option("--write-all", is_flag=True, help="Allow reading and writing every key.")
     @click.option(
+        "--backup",
+        is_flag=True,
+        help="Allow `shardkv backup`. A backup contains all keys and users.",
+    )
+    @click.option(
         "--operate",
         is_flag=True,
         help="Allow everything, including managing users, nodes and backups.",
@@ -150,6 +167,7 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
         write: Sequence[str],
         read_all: bool,
         write_all: bool,
+        backup: bool,
         operate: bool,
         escaped: bool,
         **kwargs: Any,
@@ -158,13 +176,24 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
             raise usage_error(
                 "--operate grants full access and cannot be combined with read or write permissions"
             )
+        if operate and backup:
+            raise usage_error("--operate grants full access and cannot be combined with --backup")
         if "" in kwargs["certificates"]:
             raise usage_error("--cert: the name must not be empty")
         reads = _prefixes("--read", read, read_all, escaped)
         writes = _prefixes("--write", write, write_all, escaped)
-        command(*args, rights=UserPermissions(operate, reads, writes), **kwargs)
+        command(*args, rights=UserPermissions(operate, reads, writes, backup), **kwargs)
 
     return granting
+
+
+expires_option = single_option(
+    "--expires",
+    "lifetime",
+    type=Seconds(TOKEN_SECONDS_MAX),
+    metavar="DURATION",
+    help="Make the new token expire after this time, such as 90d or 12h. [default: never]",
+)
 
 
 def _prefixes(option: str, given: Sequence[str], every: bool, escaped: bool) -> tuple[bytes, ...]:
@@ -196,6 +225,7 @@ Examples:
   shardkv user add ops --operate --password
   shardkv user add web --write web/ --read shared/ --token web.token
   shardkv user add nightly --read-all --cert nightly.example
+  shardkv user add backups --backup --token backups.token --expires 90d
   shardkv user add prometheus --token prometheus.token     # metrics, no keys
 """,
 )
@@ -213,6 +243,7 @@ Examples:
     metavar="FILE",
     help="Generate a token and write it to this new file.",
 )
+@expires_option
 @permission_options
 @operator_options
 def add(
@@ -220,6 +251,7 @@ def add(
     name: str,
     asks: bool,
     file: Path | None,
+    lifetime: float | None,
     rights: UserPermissions,
     certificates: Sequence[str],
 ) -> None:
@@ -233,11 +265,13 @@ def add(
             "an authentication method is required: --password for a person, --token FILE for "
             "a program, or --cert NAME"
         )
-    token, typed = _new_token(name), None
+    if lifetime is not None and file is None:
+        raise usage_error("--expires applies only to tokens; specify --token FILE")
+    token, typed, expires = _new_token(name), None, _expiry(lifetime)
 
     def edit(table: UserTable) -> UserTable:
         table = edits.with_new_user(table, name, rights, certificates)
-        table = edits.with_token(table, token) if file is not None else table
+        table = edits.with_token(table, token, expires) if file is not None else table
         return edits.with_password(table, name, typed)
 
     with _token_file(file, token) as write_token:
@@ -246,7 +280,8 @@ def add(
             typed = _new_password(name)
         write_token()
         done = _change(request, edit)
-    lines = _token_lines(file) + (_log_in(request, done, name, typed) if typed is not None else [])
+    lines = _token_lines(file, expires)
+    lines += _log_in(request, done, name, typed) if typed is not None else []
     _report(request, done, name, lines)
 
 
@@ -283,7 +318,9 @@ def set_(
             "--no-rights cannot be combined with permissions, nor --no-cert with --cert"
         )
     if not (any(rights) or no_rights or certificates or no_cert):
-        raise usage_error("nothing to set: specify --read, --write, --operate or --no-rights")
+        raise usage_error(
+            "nothing to set: specify --read, --write, --backup, --operate or --no-rights"
+        )
 
     def edit(table: UserTable) -> UserTable:
         if any(rights) or no_rights:
@@ -299,6 +336,7 @@ def set_(
     epilog="""\b
 Examples:
   shardkv user token web --to web.new               # both tokens are valid
+  shardkv user token web --to web.new --expires 90d
   shardkv user token web --drop-old                 # finish the rotation
   shardkv user token web --to web.new --drop-old    # replace a stolen token
 """
@@ -312,24 +350,29 @@ Examples:
     help="Generate a token and write it to this new file.",
 )
 @click.option("--drop-old", is_flag=True, help="Revoke all tokens except the newest.")
+@expires_option
 @operator_options
-def token(request: Request, name: str, file: Path | None, drop_old: bool) -> None:
+def token(
+    request: Request, name: str, file: Path | None, drop_old: bool, lifetime: float | None
+) -> None:
     """Issue a new token for a user, or revoke the old ones."""
+    if lifetime is not None and file is None:
+        raise usage_error("--expires applies only to a new token; specify --to FILE")
     if file is None and not drop_old:
         raise usage_error(
             "specify --to FILE to issue a new token, or --drop-old to revoke the old ones"
         )
-    new = _new_token(name)
+    new, expires = _new_token(name), _expiry(lifetime)
 
     def edit(table: UserTable) -> UserTable:
         if drop_old:
             table = edits.without_old_tokens(table, name, keep=int(file is None))
-        return edits.with_token(table, new) if file is not None else table
+        return edits.with_token(table, new, expires) if file is not None else table
 
     with _token_file(file, new) as write_token:
         write_token()
         done = _change(request, edit)
-    _report(request, done, name, _token_lines(file), of_secrets=True)
+    _report(request, done, name, _token_lines(file, expires), of_secrets=True)
 
 
 @click.command(
@@ -380,7 +423,7 @@ def list_(request: Request) -> None:
         print_json({"version": known.version, "users": [*map(_facts, known.table.users)]})
         return
     rows = [(one.name, format_permissions(one), _known_by(one)) for one in known.table.users]
-    _print_table(("USER", "PERMISSIONS", "AUTHENTICATION"), rows)
+    print_table(("USER", "PERMISSIONS", "AUTHENTICATION"), rows)
 
 
 @click.command(
@@ -498,7 +541,7 @@ def who(request: Request) -> None:
             )
             for at, one in programs
         ]
-        _print_table(("NODE", "USER", "FROM", "PROGRAM", "FOR", "WITH ACCESS ON"), rows)
+        print_table(("NODE", "USER", "FROM", "PROGRAM", "FOR", "WITH ACCESS ON"), rows)
     else:
         sys.stdout.write("no clients are connected\n")
     for node, said in answers.items():
@@ -541,6 +584,14 @@ def _connection(one: ConnectedClient) -> dict[str, object]:
 
 def _operators(table: UserTable) -> list[str]:
     return [one.name for one in table.users if one.operates and one.may_log_in]
+
+
+def _all_operators_expire(table: UserTable) -> bool:
+    return not table.anybody.operates and all(
+        not one.certificates and all(secret.expires for secret in one.secrets)
+        for one in table.users
+        if one.operates
+    )
 
 
 def _confirm(question: str) -> None:
@@ -617,6 +668,11 @@ def _finish(
     known, lagging = done.changed
     facts = {**facts, "version": known.version, "lagging": list(lagging)}
     print_result(request, facts, "".join(f"{line}\n" for line in lines))
+    if _all_operators_expire(known.table):
+        _warn(
+            "the operators have only expiring tokens; once these expire, you can manage users "
+            "only with --as-node"
+        )
     if lagging:
         raise Failure(
             Exit.UNKNOWN,
@@ -634,6 +690,11 @@ def _new_token(name: str) -> Credential:
         return Credential(tokens.check_name(name), secrets.token_bytes(tokens.SECRET_BYTES))
     except InvalidArgument as error:
         raise usage_error(str(error)) from None
+
+
+def _expiry(lifetime: float | None) -> int:
+    """Return the expiry time of a token that is issued now, or 0 if it has no lifetime."""
+    return 0 if lifetime is None else math.ceil(time.time() + lifetime)
 
 
 def _new_password(name: str) -> str:
@@ -708,15 +769,19 @@ def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], N
         raise
 
 
-def _token_lines(file: Path | None) -> list[str]:
-    return (
-        []
-        if file is None
-        else [f"the token was written to {shown(str(file))}; this is the only copy"]
-    )
+def _token_lines(file: Path | None, expires: int) -> list[str]:
+    if file is None:
+        return []
+    written = f"the token was written to {shown(str(file))}; this is the only copy"
+    return [written, f"it expires at {utc_text(expires)}"] if expires else [written]
 
 
 # Formatting
+
+
+def utc_text(seconds: int) -> str:
+    """Format seconds since the epoch as in RFC 3339."""
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _count(one: User, kind: SecretKind) -> int:
@@ -729,6 +794,8 @@ def _known_by(one: User) -> str:
     held = _count(one, SecretKind.TOKEN)
     ways = ["a password"] * _count(one, SecretKind.PASSWORD)
     ways += [] if not held else ["a token" if held == 1 else f"{held} tokens"]
+    if expired := sum(token.is_expired(time.time()) for token in one.tokens):
+        ways[-1] += " (expired)" if expired == held else f" ({expired} expired)"
     ways += [f"a certificate for {shown(name)}" for name in one.certificates]
     return ", ".join(ways) or "nothing"
 
@@ -742,7 +809,7 @@ def _facts(one: User) -> dict[str, object]:
     }
 
 
-def _print_table(heading: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+def print_table(heading: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     widths = [max(map(len, column)) for column in zip(heading, *rows, strict=True)]
     for row in (heading, *rows):
         cells = (cell.ljust(width) for cell, width in zip(row, widths, strict=True))

@@ -11,6 +11,7 @@
     endpoints             the last known addresses of the cluster's nodes; may be lost
     node.secret           the shared secret for node authentication (`node_secret.py`)
     access                the last user table from the controller (`access_file.py`)
+    token-usage           when each token was last used here (`token_usage_file.py`); may be lost
     nodes                 the last list of nodes from the controller; may be lost
     restarts              the number of recent restarts; may be lost
     founder               empty; exists if the cluster ID was generated here (`shardkv auto`)

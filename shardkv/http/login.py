@@ -6,7 +6,7 @@ requests without custom headers). Everything else also requires a second secret,
 stores per tab and sends as `Shardkv-Page`.
 
 Both secrets are valid only on this node, and only until it stops. A login also becomes invalid when
-its user's credentials change.
+its user's credentials change, or when the token that it was made with expires.
 """
 
 import hmac
@@ -15,7 +15,8 @@ from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from shardkv.access.table import User
-from shardkv.errors import WrongLogin
+from shardkv.access.tokens import Credential, read_token
+from shardkv.errors import NotLoggedIn, TokenExpired, WrongLogin
 from shardkv.http.browser_origin import PAGE
 from shardkv.http.limits import JSON_BODY_BYTES_MAX
 from shardkv.http.message import Headers
@@ -39,6 +40,8 @@ class Login(NamedTuple):
     page: str
     """The second secret, sent as `Shardkv-Page`."""
     ends: float
+    token: Credential | None
+    """The token that was used to log in, or None for a password."""
 
 
 class PageLogins:
@@ -57,7 +60,12 @@ class PageLogins:
         self._open: dict[str, Login] = {}
 
     def who(self, path: bytes, headers: Headers) -> User | None:
-        """Return the logged-in user of a request, or None if it has no valid login for `path`."""
+        """Return the logged-in user of a request, or None if it has no valid login for `path`.
+
+        Raises:
+            NotLoggedIn: The login's token has expired, which ends the session. This is not
+                `TokenExpired`, because the page shows its login form only for this error.
+        """
         login = self._open.get(self._cookie(headers))
         if login is None:
             return None
@@ -67,7 +75,13 @@ class PageLogins:
         shown = next((value for name, value in headers if name == PAGE), b"")
         if path not in COOKIE_SHOWS and not hmac.compare_digest(shown, login.page.encode()):
             return None
-        return user
+        if login.token is None:
+            return user
+        try:
+            return self._logins.keeper.known(login.token)
+        except TokenExpired as error:
+            del self._open[self._cookie(headers)]
+            raise NotLoggedIn(str(error)) from None
 
     async def login(self, asked: RequestContext) -> Reply:
         """Handle `POST /login`, which takes a user name and a password or token."""
@@ -84,7 +98,8 @@ class PageLogins:
         asked.by.logged_in(user)
         cookie, page = self._new_secret(), self._new_secret()
         self._evict_logins()
-        self._open[cookie] = Login(user, page, self._logins.now() + LOGIN_SECONDS)
+        ends = self._logins.now() + LOGIN_SECONDS
+        self._open[cookie] = Login(user, page, ends, read_token(given["secret"]))
         return json_reply(
             {**_user_document(user), "page": page}, headers=self._set(cookie, LOGIN_SECONDS)
         )

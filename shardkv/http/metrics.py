@@ -21,6 +21,7 @@ from prometheus_client.registry import Collector
 from raft.histogram import BOUNDS_US, Histogram
 from raft.host.host import Host
 from raft.types import NO_REPLICA
+from shardctrler.last_backup import last_backup_time
 from shardctrler.node_states import NodeState
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.node_directory import NodeDatabases
@@ -160,6 +161,13 @@ class _NodeCollector(Collector):
             if node.assembly.keeper is not None:
                 yield from _hinted_writes(node.assembly.keeper)
             yield from _scrubber(*node.inspector.counts if node.inspector else (0, 0))
+            if node.view is not None:
+                yield _gauge(
+                    "shardkv_last_backup_timestamp_seconds",
+                    "Time at which the cluster's last successful backup finished, in seconds "
+                    "since the epoch; 0 if none is recorded.",
+                    last_backup_time(node.view.directory),
+                )
 
 
 def _node(status: NodeStatus, owed: Sequence[int], well: Collection[int] = ()) -> Iterator[Family]:

@@ -30,6 +30,7 @@ from shardkv.errors import (
     RequestNameReused,
     SequenceReused,
     ShardKVError,
+    TokenExpired,
     TooManyLogins,
     TransactionTooLong,
     ValueTooLong,
@@ -207,6 +208,8 @@ def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
             return Problem(
                 504, "outcome-unknown", f"{text}; check whether it was applied before retrying"
             )
+        case TokenExpired():
+            return Problem(401, "token-expired", text, _INVALID_TOKEN)
         case WrongLogin():
             return Problem(401, "wrong-login", text, _INVALID_TOKEN)
         case NotLoggedIn():

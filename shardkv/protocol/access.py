@@ -2,7 +2,7 @@
 
 `access.who` returns the user that the client is authenticated as, `access.callers` lists the
 connected clients for an operator, and `access.version` returns the version of the user table in
-effect. All three take an empty request.
+effect. All of these RPCs take an empty request.
 """
 
 from typing import Final, NamedTuple
@@ -15,6 +15,8 @@ TABLE: Final = "access.table"
 
 It works even while the controller is unavailable.
 """
+USAGE: Final = "access.usage"
+"""The RPC that returns `TokenUsage`. A node serves it if and only if it reads table format 2."""
 CALLERS_MAX: Final = 200
 GATEWAY: Final = "redis-gateway"
 """The sender name that a gateway uses on connections made on behalf of Redis clients."""
@@ -32,6 +34,17 @@ class Identity(NamedTuple):
     operates: int  # 1 if the user has every permission
     reads: tuple[bytes, ...]
     writes: tuple[bytes, ...]
+    backs_up: int = 0  # 1 if the user has the backup permission
+
+    def compatible(self) -> tuple[object, ...]:
+        """Return the fields to send. Version 0.3.0 rejects a reply that has `backs_up`."""
+        return self if self.backs_up else self[:-1]
+
+
+class TokenUsage(NamedTuple):
+    """When each token was last used on one node. Tokens that it has not seen are omitted."""
+
+    last_used: tuple[tuple[bytes, int], ...]  # token ID, and seconds since the epoch
 
 
 class ConnectedClient(NamedTuple):

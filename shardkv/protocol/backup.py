@@ -8,8 +8,9 @@
   (`raft/disk/state_snapshots.py`).
 - `CloseSnapshot` -> `SnapshotClosed`. The node releases the snapshot.
 - `Nothing` -> `NodeSettings`. The node's settings that a restore carries over. Added in 0.4.0.
+- `Nothing` -> `Nothing` (`DONE`). The node records the time of a successful backup. Added in 0.4.0.
 
-All of these RPCs are safe to retry, because none of them modifies the store.
+All of these RPCs are safe to retry, because none of them modifies any key.
 """
 
 from typing import Final, NamedTuple
@@ -19,6 +20,7 @@ OPEN: Final = "backup.open"
 NEXT: Final = "backup.next"
 CLOSE: Final = "backup.close"
 SETTINGS: Final = "backup.settings"
+DONE: Final = "backup.done"
 
 CHUNK_BYTES_MAX: Final = 128 * 1024
 """Maximum total size of the rows in a chunk, although a chunk always has at least one row.

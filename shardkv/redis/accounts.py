@@ -32,6 +32,7 @@ from shardkv.errors import (
     NotLoggedIn,
     Overloaded,
     ShardKVError,
+    TokenExpired,
     TooManyLogins,
     Unavailable,
     WrongLogin,
@@ -215,8 +216,10 @@ class Accounts:
                 raise WrongLogin
             if found is not None and found not in self._open.values():
                 raise Unavailable("the account's session closed during login; log in again")
-        except NotLoggedIn:
+        except NotLoggedIn as error:
             self.logins["wrong"] += 1
+            if isinstance(error, TokenExpired):
+                raise
             raise WrongLogin from None
         except TooManyLogins:
             self.logins["slowed"] += 1

@@ -15,6 +15,7 @@ from shardkv.errors import (
     OutcomeUnknown,
     Overloaded,
     ShardKVError,
+    TokenExpired,
     TooManyLogins,
     TransactionCount,
     TransactionTooLong,
@@ -44,6 +45,8 @@ def error_reply_for(error: ShardKVError) -> ErrorReply:
             return ErrorReply(f"OOM command not allowed when the disk is full: {text}")
         case TooManyLogins():
             return ErrorReply(f"ERR {text}")
+        case TokenExpired():
+            return ErrorReply(f"WRONGPASS {text}")
         case WrongLogin():
             return ErrorReply(f"WRONGPASS invalid username-password pair: {text}")
         case Unavailable() | Overloaded() | CheckFailed():

@@ -59,6 +59,13 @@ NOT_LOGGED_IN = "this cluster asks who you are: `shardkv login NAME`, or give a 
 WRONG_LOGIN = "no user has this name and secret"
 
 
+def test_an_expired_token_is_recognized_by_its_text() -> None:
+    sent = rules.to_rpc_refusal(errors.TokenExpired(), 2)
+
+    assert sent.message == "the token has expired; ask an operator for a new one"
+    assert type(rules.from_rpc_refusal(sent)) is errors.TokenExpired
+
+
 def test_a_node_sends_the_authentication_texts() -> None:
     assert str(rules.denial_message(ANYBODY, "write", b"key")) == NOT_LOGGED_IN
     assert rules.to_rpc_refusal(errors.WrongLogin(), 2).message == WRONG_LOGIN

@@ -30,7 +30,7 @@ from shardctrler.types import NO_ACCESS, Access
 from shardkv.admin.auth_setup import NO_NODE
 from shardkv.datadir import access_file, node_directory
 from shardkv.errors import InvalidArgument
-from shardkv.node.auth.authenticator import Authenticator
+from shardkv.node.auth.authenticator import Authenticator, no_clock
 from shardkv.server.config_feed import ConfigFeed
 from shardkv.util.backoff import Backoff
 
@@ -60,6 +60,7 @@ class AccessFeed:
         age_max: Seconds without contact with the controller after which only nodes are admitted. 0
             means no limit.
         born_protected: Whether a new cluster gets its user table before its first configuration.
+        wall_clock: Returns seconds since the epoch.
     """
 
     def __init__(
@@ -70,13 +71,16 @@ class AccessFeed:
         proves: bool,
         age_max: float = 0.0,
         born_protected: bool = False,
+        wall_clock: Callable[[], float] = no_clock,
     ) -> None:
         self._directory, self._aside, self._age_max = directory, aside, age_max
         self._kept = access_file.read(directory)
         self._access = NO_ACCESS if self._kept is None and not proves else self._kept
         users = None if self._access is None else access_file.users_of(self._access)
         new = (directory / node_directory.NEW_FILE).exists()
-        self.keeper = Authenticator(users, self._ask, founding=new and not born_protected)
+        self.keeper = Authenticator(
+            users, self._ask, founding=new and not born_protected, wall_clock=wall_clock
+        )
         self._born_protected = born_protected
         self.is_refused = False
         """Whether the controller's last response rejected this node's credentials."""

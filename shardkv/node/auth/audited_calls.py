@@ -17,6 +17,7 @@ from shardctrler import commands
 from shardctrler import protocol as ctrl
 from shardctrler.codec import BadConfig
 from shardctrler.errors import error_of
+from shardctrler.last_backup import records_backup
 from shardctrler.node_states import states_set_by
 from shardkv.access.rpc_table import AUDITED, RPCS
 from shardkv.access.table import ANYBODY, OPEN, User, UserTable, decode_table
@@ -133,7 +134,9 @@ class _AuditedPeer:
             if outcome is not None and (what := describe_call(method, body, before)):
                 audit_event = self._audit_event._replace(what=what)
                 self._keeper.audit.done(
-                    "backup" if method == backups.OPEN else "change", audit_event, outcome
+                    "backup" if method in (backups.OPEN, backups.DONE) else "change",
+                    audit_event,
+                    outcome,
                 )
         return answer
 
@@ -154,7 +157,7 @@ def describe_call(method: str, body: bytes, before: UserTable) -> str:
     """
     try:
         if (request := RPCS[method].request) is not None:
-            return f"{method} {_fields(admin.decode(request, body))}"
+            return f"{method} {_fields(admin.decode(request, body))}".rstrip()
         command = commands.decode_command(body)
         return _change(command.change, before) if isinstance(command, commands.Request) else ""
     except (admin.BadAdmin, BadConfig, StopReplica):
@@ -179,6 +182,8 @@ def _change(change: commands.Change, before: UserTable) -> str:
         case commands.Adopt() if (states := states_set_by(change)) is not None:
             each = (f"{node} {state.name.lower()}" for node, state in states.items())
             return f"node states: {', '.join(each) or 'no registered node is affected'}"
+        case commands.Adopt() if records_backup(change):
+            return ""  # a consequence of `backup.done`
         case commands.Adopt(view):
             return (
                 f"adopt configuration {view.config.number}, or set replication factors or auto-grow"
@@ -220,5 +225,6 @@ def _rights(user: User) -> str:
         return [f"{right} {quoted(prefix) if prefix else 'all'}" for prefix in prefixes]
 
     rights = ["operate"] if user.operates else keys("write", user.writes) + keys("read", user.reads)
+    rights += ["backup"] if user.backs_up else []
     names = [f"certificate {name}" for name in user.certificates]
     return ", ".join((rights or ["no permissions"]) + names)

@@ -1,16 +1,22 @@
 """Authentication for all endpoints of a node, based on the latest user table received."""
 
 from collections.abc import Awaitable, Callable, Sequence
+from copy import copy
 from typing import Final, NamedTuple
 
-from shardkv.access.table import ANYBODY, User, UserIndex
+from shardkv.access.table import ANYBODY, TIME_MAX, SecretKind, User, UserIndex
 from shardkv.access.tokens import NOBODY, Credential
-from shardkv.errors import Unavailable, WrongLogin
+from shardkv.errors import TokenExpired, Unavailable, WrongLogin
 from shardkv.node.auth.audit import AuditEvent, AuditLog, Door
 from shardkv.protocol.access import CALLERS_MAX, ConnectedClient
 
 REMEMBERED_SECONDS: Final = 120.0
 """How long an anonymous caller is remembered. It exceeds the polling interval of most monitors."""
+
+
+def no_clock() -> float:
+    """Return a time at which every token with an expiry has expired, which is the safe default."""
+    return TIME_MAX
 
 
 class _CallerActivity(NamedTuple):
@@ -55,13 +61,22 @@ class Authenticator:
         ask: Fetches the latest table from the controller and passes it to `replace`. It returns
             normally if the controller is unavailable.
         founding: See `is_bootstrapping`.
+        wall_clock: Returns seconds since the epoch. Tokens expire by this clock.
     """
 
     def __init__(
-        self, users: UserIndex | None, ask: Callable[[], Awaitable[None]], *, founding: bool = False
+        self,
+        users: UserIndex | None,
+        ask: Callable[[], Awaitable[None]],
+        *,
+        founding: bool = False,
+        wall_clock: Callable[[], float] = no_clock,
     ) -> None:
         self.current = users
         """The user table, or None until it is known. Every change replaces the object."""
+        self.wall_clock = wall_clock
+        self.last_used: dict[bytes, int] = {}
+        """When each token was last accepted, by token ID (`token_monitor.py`)."""
         self._ask = ask
         self._founding = founding
         self._is_due = False  # the bootstrap just ended, and the table is being fetched
@@ -120,6 +135,12 @@ class Authenticator:
         self.current, self._is_due = users, False
         self._tell()
 
+    def reauthenticate(self) -> None:
+        """Make all endpoints discard cached logins and check their open connections again."""
+        if self.current is not None:
+            self.current = copy(self.current)
+            self._tell()
+
     def _tell(self) -> None:
         for changed in tuple(self._listeners.values()):
             changed()
@@ -147,6 +168,7 @@ class Authenticator:
 
         Raises:
             WrongLogin: No user has this name and secret.
+            TokenExpired: The token is correct but has expired.
             Unavailable: The user table has not been received yet.
         """
         if self._is_due:  # otherwise the first request to a new cluster might be rejected
@@ -154,6 +176,8 @@ class Authenticator:
             self._is_due = False
         try:
             return self.known(shown, certificate)
+        except TokenExpired:  # an expiry time never changes, so the controller cannot help
+            raise
         except WrongLogin:  # the user may be so new that only the controller knows it
             await self._ask()
             return self.known(shown, certificate)
@@ -163,10 +187,14 @@ class Authenticator:
         users = self.users
         if shown is None:
             return users.named(certificate) or users.table.anybody
-        if user := users.shown(shown):
-            return user
+        if found := users.match(shown):
+            (user, secret), now = found, self.wall_clock()
+            if not secret.is_expired(now):
+                if secret.kind is SecretKind.TOKEN:
+                    self.last_used[secret.id] = int(now)
+                return user
         if users.is_open or shown == NOBODY:
             return users.table.anybody
-        wrong = WrongLogin()
+        wrong = TokenExpired() if found else WrongLogin()
         wrong.known_name = self.known_name(shown.name)
         raise wrong

@@ -7,7 +7,8 @@ cannot be guessed, so they are never throttled.
 These clients send their credentials with every request, so a successful login is cached. The cache
 never changes an outcome, because it maintains these invariants:
 
-- An entry is valid only for the user table that it was verified against.
+- An entry is valid only for the user table that it was verified against. The table object is also
+  replaced when a token expires (`token_monitor.py`).
 - A cached password is not used while its source is throttled. Otherwise an attacker could keep
   guessing, and recognize the correct password by its success.
 - The cache holds keyed hashes of the credentials, not the credentials.

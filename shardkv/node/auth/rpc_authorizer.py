@@ -112,12 +112,14 @@ class RpcAuthorizer:
     ) -> Mapping[str, CallHandler]:
         """Return the handlers for the connection-level RPCs in `shardkv/protocol/access.py`."""
 
-        async def who(_: Nothing) -> Identity:
+        async def who(_: Nothing) -> tuple[object, ...]:
             try:
                 user = self._user(partner)
             except (NotAllowed, Unavailable) as error:
                 raise to_rpc_refusal(error, partner.version) from None
-            return Identity(user.name, int(user.operates), user.reads, user.writes)
+            return Identity(
+                user.name, int(user.operates), user.reads, user.writes, int(user.backs_up)
+            ).compatible()
 
         async def all_(_: Nothing) -> ConnectedClients:
             now = asyncio.get_running_loop().time()

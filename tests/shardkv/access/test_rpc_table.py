@@ -24,6 +24,7 @@ from tests.support.ports import free_base_port
 RECORDED = """\
 access.callers       OPERATE  ANSWERED
 access.table         OPERATE  ANSWERED
+access.usage         OPERATE  ANSWERED
 access.version       USER     ANSWERED
 access.who           OPEN     ANSWERED
 admin.beat           OPERATE  DEFERRED
@@ -45,11 +46,12 @@ admin.status         USER     ANSWERED
 admin.storage        USER     ANSWERED
 admin.transfer       OPERATE  DEFERRED      audited
 admin.troubles       OPERATE  ANSWERED
-backup.close         OPERATE  DEFERRED
-backup.next          OPERATE  DEFERRED
-backup.open          OPERATE  DEFERRED      audited
-backup.settings      OPERATE  ANSWERED
-backup.still         OPERATE  DEFERRED
+backup.close         BACKUP   DEFERRED
+backup.done          BACKUP   DEFERRED      audited
+backup.next          BACKUP   DEFERRED
+backup.open          BACKUP   DEFERRED      audited
+backup.settings      BACKUP   ANSWERED
+backup.still         BACKUP   DEFERRED
 count                KEYS     DEFERRED
 ctrl.access          OPERATE  DEFERRED
 ctrl.change          OPERATE  DEFERRED      audited

@@ -100,20 +100,24 @@ def test_at_the_peers_port_only_nodes_speak_once_there_are_users() -> None:
             assert said.startswith("PERMISSION_DENIED"), said
 
 
-def test_users_ask_for_what_they_have_a_right_to() -> None:
+@pytest.mark.parametrize("backs_up", [False, True])
+def test_users_ask_for_what_they_have_a_right_to(backs_up: bool) -> None:
     """What has no rule is refused."""
-    limited = callers().caller(partner(WEB.shown))
+    table = PROTECTED.table.with_user(user(WEB, writes=(ALL,), backs_up=backs_up))
+    limited = callers(UserIndex(2, table)).caller(partner(WEB.shown))
     assert limited is not None
 
     def answered(method: str) -> bool:
         try:
             return limited.handler(method, b"", echo) is not None
         except Refused as refused:
-            assert refused.message.startswith("user web may not operate this cluster")
+            what = "back up" if METHODS.get(method) is AccessRule.BACKUP else "operate"
+            assert refused.message.startswith(f"user web may not {what} this cluster")
             return False
 
     allowed = {method for method in (*METHODS, "new.method") if answered(method)}
-    assert allowed == {method for method, rule in METHODS.items() if rule is not AccessRule.OPERATE}
+    denied = {AccessRule.OPERATE} if backs_up else {AccessRule.OPERATE, AccessRule.BACKUP}
+    assert allowed == {method for method, rule in METHODS.items() if rule not in denied}
 
 
 def test_a_certificate_of_a_node_or_a_user_says_who_it_is(tmp_path: Path) -> None:

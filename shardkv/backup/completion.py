@@ -1,0 +1,51 @@
+"""The `backup.done` RPC, which records the time of a successful backup in the controller.
+
+A user with only the backup permission may not change the controller's state, so a node makes the
+change on its behalf. The node uses its own clock, so the caller cannot choose the time.
+"""
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final
+
+from labrpc.errors import Refused, RpcError
+from labrpc.transport import Transport
+from shardctrler.client import ControllerClient
+from shardctrler.errors import ShardCtrlerError
+from shardctrler.last_backup import record_backup_command
+from shardkv.diagnosis.ask_nodes import answer_of
+from shardkv.protocol.admin import BadAdmin, Nothing, rpc_handler
+from shardkv.protocol.backup import DONE
+
+RECORD_SECONDS: Final = 5.0
+"""How long a node waits for the controller. This outlasts an election."""
+
+
+def serve_completions(
+    transport: Transport, controller: ControllerClient, wall_clock: Callable[[], float]
+) -> None:
+    """Register the handler of `backup.done`."""
+
+    async def done(_: Nothing) -> Nothing:
+        command = partial(record_backup_command, seconds=int(wall_clock()))
+        try:
+            await controller.update_metadata(command, RECORD_SECONDS)
+        except ShardCtrlerError as error:
+            raise Refused("UNAVAILABLE", str(error)) from None
+        return Nothing()
+
+    transport.serve(DONE, rpc_handler(Nothing, done))
+
+
+async def report_completion(transport: Transport, nodes: Iterable[str]) -> str:
+    """Try the nodes in turn until one records a backup. Return why none did, or ""."""
+    why = ""
+    for address in nodes:
+        try:
+            await answer_of(transport, address, DONE, Nothing, seconds=RECORD_SECONDS + 1)
+        except (RpcError, BadAdmin) as error:
+            if not (isinstance(error, Refused) and error.code == "UNIMPLEMENTED"):
+                why = f"{address}: {error}"
+        else:
+            return ""
+    return why or "the nodes run an older version"

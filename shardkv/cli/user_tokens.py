@@ -1,0 +1,79 @@
+"""`shardkv user tokens`: list tokens with their expiry and last-use times."""
+
+import secrets
+import sys
+import time
+
+import click
+
+from shardkv.access.table import StoredSecret, UserIndex
+from shardkv.admin.users import LastUsed, UserAdmin, require_user
+from shardkv.cli.connection import controller
+from shardkv.cli.failures import Exit, Failure
+from shardkv.cli.request import Request, print_json, run
+from shardkv.cli.users import SENDER, operator_options, print_table, utc_text
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shardkv user tokens
+  shardkv user tokens web --json
+"""
+)
+@click.argument("name", required=False)
+@operator_options
+def tokens(request: Request, name: str | None) -> None:
+    """Show when each token expires and when it was last used.
+
+    Lists the tokens of user NAME, or of all users, oldest first. The last use is the latest on any
+    node, to within a minute. An open connection counts as use.
+
+    Exits with status 3 if a node does not respond, because a token may have been used there.
+    """
+
+    async def work() -> tuple[UserIndex, LastUsed]:
+        async with controller(request, SENDER) as (client, reached):
+            admin = UserAdmin(reached.transport, client, secrets.token_bytes)
+            return await admin.users(), await admin.last_used()
+
+    known, used = run(work())
+    users = known.table.users if name is None else (require_user(known.table, name),)
+    listed = [(user.name, token) for user in users for token in user.tokens]
+    now = time.time()
+    if request.as_json:
+        rows = [_facts(owner, token, used, now) for owner, token in listed]
+        print_json({"tokens": rows, "missing_nodes": [*used.silent, *used.older]})
+    elif listed:
+        cells = [_cells(owner, token, used, now) for owner, token in listed]
+        print_table(("USER", "TOKEN ID", "EXPIRES", "LAST USED"), cells)
+    else:
+        sys.stdout.write("no tokens\n")
+    reasons = [f"{node} did not respond" for node in used.silent]
+    reasons += [f"{node} runs an older version that does not record them" for node in used.older]
+    if reasons:
+        raise Failure(
+            Exit.UNKNOWN, f"the last-use times are incomplete: {'; '.join(reasons)}", "Unavailable"
+        )
+
+
+def _facts(owner: str, token: StoredSecret, used: LastUsed, now: float) -> dict[str, object]:
+    last = used.times.get(token.id)
+    return {
+        "user": owner,
+        "id": token.id.hex(),
+        "expires": utc_text(token.expires) if token.expires else None,
+        "expired": token.is_expired(now),
+        "last_used": None if last is None else utc_text(last),
+    }
+
+
+def _cells(owner: str, token: StoredSecret, used: LastUsed, now: float) -> tuple[str, ...]:
+    expires = utc_text(token.expires) if token.expires else "never"
+    last = used.times.get(token.id)
+    return (
+        owner,
+        token.id.hex(),
+        f"{expires} (expired)" if token.is_expired(now) else expires,
+        "not recorded" if last is None else utc_text(last),
+    )

@@ -1,0 +1,111 @@
+"""Tests that retention deletes only old backups that it created, and only after a new one."""
+
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from raft.errors import DataInUse
+from raft.types import GroupId
+from shardkv.backup.files import BackupWriter
+from shardkv.backup.retention import DELETING, STAGING, backup_name, prune, start_backup
+from shardkv.backup.rows import BackupDamaged
+from shardkv.settings.table import ConfigError
+
+GID = GroupId(0)
+DAY = 86400
+
+
+def finish(writer: BackupWriter, cluster: bytes = bytes(16)) -> Path:
+    writer.begin(GID)
+    writer.add(GID, b"rows")
+    opened = SimpleNamespace(uuid=bytes(16), index=1, term=1, newest_term=1)
+    cut = SimpleNamespace(
+        number=0,
+        nshards=4,
+        nodes=3,
+        contents={GID: SimpleNamespace(rows=1, keys=0, sessions=0)},
+        sources={GID: SimpleNamespace(opened=opened, nodes=("n1",))},
+    )
+    writer.finish(cast(Any, cut), cluster=cluster, made="now")
+    return writer.directory
+
+
+def on_day(parent: Path, day: int, cluster: bytes = bytes(16)) -> Path:
+    return finish(start_backup(parent, day * DAY), cluster)
+
+
+def test_the_newest_backups_are_kept(tmp_path: Path) -> None:
+    made = [on_day(tmp_path / "new", day) for day in range(4)]
+
+    assert prune(made[-1], 2) == ([made[1].name, made[0].name], [], [])
+    assert sorted((tmp_path / "new").iterdir()) == made[2:]
+
+
+def test_the_new_backup_is_kept_even_if_the_clock_went_back(tmp_path: Path) -> None:
+    on_day(tmp_path, 9)
+    new = on_day(tmp_path, 1)
+
+    prune(new, 1)
+
+    assert list(tmp_path.iterdir()) == [new]
+
+
+def test_nothing_else_is_deleted(tmp_path: Path) -> None:
+    parent = tmp_path / "backups"
+    on_day(parent, 0, cluster=b"another cluster.")
+    finish(BackupWriter(parent / backup_name(1 * DAY)))
+    on_day(parent, 2).rename(parent / "before-the-upgrade")
+    (on_day(parent, 3) / "notes.txt").write_text("keep this one")
+    linked = on_day(tmp_path / "elsewhere", 4)
+    (parent / linked.name).symlink_to(linked)
+    shutil.copytree(linked, parent / backup_name(5 * DAY))
+    (parent / backup_name(6 * DAY)).write_text("a file")
+    (parent / backup_name(7 * DAY)).mkdir()
+    new = on_day(parent, 8)
+    before = sorted(tmp_path.rglob("*"))
+
+    pruned = prune(new, 1)
+
+    assert sorted(tmp_path.rglob("*")) == before
+    assert (pruned.removed, len(pruned.skipped), pruned.failed) == ([], 3, [])
+
+
+def test_an_incomplete_backup_does_not_displace_a_complete_one(tmp_path: Path) -> None:
+    good, broken, new = (on_day(tmp_path, day) for day in range(3))
+    (broken / "group-0.rows").unlink()
+
+    assert prune(new, 2).removed == []
+    with pytest.raises(BackupDamaged):
+        prune(tmp_path / backup_name(3 * DAY), 1)
+    assert good.exists()
+
+
+@pytest.mark.parametrize("deleted", [(), ("group-0.rows",), ("group-0.rows", "manifest")])
+def test_an_interrupted_deletion_is_finished(tmp_path: Path, deleted: tuple[str, ...]) -> None:
+    old, new = on_day(tmp_path, 0), on_day(tmp_path, 1)
+    remains = old.rename(old.with_suffix(DELETING))
+    for name in deleted:
+        (remains / name).unlink()
+
+    prune(new, 5)
+
+    assert list(tmp_path.iterdir()) == [new]
+
+
+def test_runs_do_not_overlap_and_a_killed_run_is_cleaned_up(tmp_path: Path) -> None:
+    (tmp_path / STAGING).mkdir()
+    (tmp_path / STAGING / "group-7.rows").write_bytes(b"left by a killed run")
+    writer = start_backup(tmp_path, 0)
+
+    with pytest.raises(DataInUse):
+        start_backup(tmp_path, DAY)
+
+    first = finish(writer)
+    second = on_day(tmp_path, 0)
+    assert sorted(tmp_path.iterdir()) == [first, second]
+    assert not list(tmp_path.rglob("group-7.rows"))
+    with pytest.raises(ConfigError, match="is itself a backup"):
+        start_backup(first, DAY)

@@ -1,0 +1,133 @@
+"""Tests for token expiry and last-use times on one node, in virtual time."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from labrpc.sim.loop import run
+from shardkv.access.table import OPEN, UserIndex
+from shardkv.datadir import token_usage_file
+from shardkv.errors import TokenExpired, WrongLogin
+from shardkv.node.auth.authenticator import Authenticator
+from shardkv.node.auth.logins import CredentialVerifier
+from shardkv.node.auth.token_monitor import CLOCK_SECONDS, USAGE_SECONDS, TokenMonitor
+from tests.support.http import JSON, World, at_once, silent, with_world
+from tests.support.users import OPS, TABLE, WRITER, bearer, secret
+
+START = 1_800_000_000
+EXPIRES = START + 150
+TOKEN = WRITER.tokens[0]._replace(expires=EXPIRES)
+EXPIRING = TABLE.with_user(WRITER._replace(secrets=(TOKEN,)))
+HEADER = [bearer(WRITER)["authorization"].encode()]
+
+
+@asynccontextmanager
+async def node(directory: Path) -> AsyncIterator[CredentialVerifier]:
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    keeper = Authenticator(
+        UserIndex(1, EXPIRING), silent, wall_clock=lambda: START + loop.time() - began
+    )
+    monitor = TokenMonitor(keeper, directory, at_once)
+    monitor.start()
+    try:
+        yield CredentialVerifier(keeper, at_once, loop.time, Random(1).randbytes)
+    finally:
+        await monitor.close()
+
+
+def test_a_cached_login_ends_when_its_token_expires(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with node(tmp_path) as logins:
+            await asyncio.sleep(149.99)
+            assert (await logins.who(HEADER, "host")).name == WRITER.name
+            await asyncio.sleep(0.02)
+            with pytest.raises(TokenExpired):
+                await logins.who(HEADER, "host")
+            assert logins.keeper.known(secret(OPS.name)) == OPS
+            assert logins.keeper.last_used[TOKEN.id] < EXPIRES
+
+    run(main())
+
+
+def test_a_step_of_the_clock_is_noticed(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with node(tmp_path) as logins:
+            await logins.who(HEADER, "host")
+            await asyncio.sleep(0.1)
+            logins.keeper.wall_clock = lambda: EXPIRES
+            await asyncio.sleep(CLOCK_SECONDS)
+            with pytest.raises(TokenExpired):
+                await logins.who(HEADER, "host")
+
+    run(main())
+
+
+def test_an_expired_token_is_treated_like_a_revoked_one_but_only_its_holder_learns_why() -> None:
+    keeper = Authenticator(UserIndex(1, EXPIRING), silent, wall_clock=lambda: EXPIRES)
+
+    with pytest.raises(WrongLogin) as wrong:
+        keeper.known(secret(WRITER.name)._replace(secret=bytes(32)))
+    assert type(wrong.value) is WrongLogin
+    keeper.replace(UserIndex(2, EXPIRING.with_user(OPEN.anybody)))
+    assert keeper.known(secret(WRITER.name)) == OPEN.anybody
+
+
+def test_cached_logins_and_open_connections_count_as_use_and_are_saved(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with node(tmp_path) as logins:
+            keeper = logins.keeper
+
+            def open_connection() -> None:
+                keeper.known(secret(OPS.name))
+
+            keeper.listen(open_connection)
+            for _ in range(125):
+                await logins.who(HEADER, "host")
+                await asyncio.sleep(1)
+            after_a_crash = token_usage_file.read(tmp_path)
+            assert after_a_crash[OPS.tokens[0].id] == START + 2 * USAGE_SECONDS
+            assert after_a_crash[TOKEN.id] >= START + USAGE_SECONDS
+            assert keeper.last_used[TOKEN.id] >= START + 2 * USAGE_SECONDS
+        async with node(tmp_path) as restarted:
+            assert restarted.keeper.last_used == keeper.last_used
+            restarted.keeper.replace(UserIndex(2, EXPIRING.without_user(WRITER.name)))
+        assert list(token_usage_file.read(tmp_path)) == [OPS.tokens[0].id]
+
+    run(main())
+
+
+@pytest.mark.parametrize(
+    "content", [b"", b"\xff", b"[]", b'{"format": 2}', b'{"format": 1, "last_used": {"00": "x"}}']
+)
+def test_a_damaged_file_is_reported_and_ignored(
+    tmp_path: Path, content: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / token_usage_file.FILE).write_bytes(content)
+
+    assert token_usage_file.read(tmp_path) == {}
+    assert token_usage_file.FILE in caplog.text
+
+
+def test_a_web_ui_session_ends_with_its_token(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        http, keeper = world.http, world.fronts[0].logins.keeper
+        body = json.dumps({"name": WRITER.name, "secret": secret(WRITER.name).token}).encode()
+        keeper.wall_clock = lambda: START
+        said = await http.ask("POST", "/login", body, JSON)
+        cookie = said.headers["set-cookie"].partition(";")[0]
+        session = {"cookie": cookie, "shardkv-page": said.json()["page"]}
+        assert (await http.get("/kv/web/a", **session)).status == 404
+
+        keeper.wall_clock = lambda: EXPIRES
+
+        ended = await http.get("/kv/web/a", **session)
+        assert (ended.problem, ended.json()["detail"]) == ("login-required", str(TokenExpired()))
+        assert (await http.ask("POST", "/login", body, JSON)).problem == "token-expired"
+
+    with_world(tmp_path, story, table=EXPIRING)
