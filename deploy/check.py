@@ -91,6 +91,11 @@ def check_pods(name: str, text: str) -> Iterator[str]:
     }
     for kind, pod in pods.items():
         yield from (f"{name}: {kind}: {wrong}" for wrong in check_files(pod))
+    for cron in (document for document in documents(text) if document["kind"] == "CronJob"):
+        pod = cron["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+        yield from (f"{name}: CronJob: {wrong}" for wrong in check_files(pod))
+        if NODE_SECRET in variables(pod):
+            yield f"{name}: CronJob: a backup must not need the node secret"
     nodes = pods.pop("shardkv")
     for kind, pod in pods.items():
         for field in ("nodeSelector", "tolerations", "imagePullSecrets"):
@@ -158,6 +163,7 @@ def check_programs() -> Iterator[str]:
         units = [Path(directory) / name for name in sorted(texts)]
         for unit in units:  # systemd-analyze requires the executable to exist.
             unit.write_text(texts[unit.name].replace("/opt/shardkv/bin/shardkv", "/bin/true"))
+        timers = [shutil.copy(file, directory) for file in (HERE / "systemd").glob("*.timer")]
         commands = [
             [TOOLS / "hadolint", HERE / "Dockerfile"],
             [TOOLS / "yamllint", "--strict", "--config-file", HERE / ".yamllint", HERE,
@@ -166,7 +172,10 @@ def check_programs() -> Iterator[str]:
         if shutil.which("systemd-analyze"):
             threshold = f"--threshold={int(EXPOSURE_MAX * 10)}"
             security = ["systemd-analyze", "security", "--offline=true", "--no-pager", threshold]
-            commands += [["systemd-analyze", "verify", *units], *([*security, u] for u in units)]
+            commands += [
+                ["systemd-analyze", "verify", *units, *timers],
+                *([*security, u] for u in units),
+            ]
         else:
             print("systemd-analyze is not installed; skipping the systemd units")
         for command in commands:

@@ -116,6 +116,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the TLS certificate or CA certificate of {{ $labels.instance }} expires within 14 days"
+      # The threshold of 26 hours suits daily backups that take up to two hours.
+      - alert: ShardkvBackupOld
+        expr: time() - max by (job) (shardkv_last_backup_timestamp_seconds != 0) > 93600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "the last successful backup is more than 26 hours old"
+      - alert: ShardkvNoBackup
+        expr: max by (job) (shardkv_last_backup_timestamp_seconds) == 0
+        for: 26h
+        labels: {severity: warning}
+        annotations:
+          summary: "the cluster has never been backed up"
       - alert: ShardkvRightsOld
         expr: (shardkv_access_age_seconds and shardkv_access_version != 0) > 30
         for: 1m
@@ -134,11 +147,11 @@ groups:
         annotations:
           summary: "lines were dropped from the audit.log of {{ $labels.instance }}"
       - alert: ShardkvTurnsAway
-        expr: sum by (job, instance) (rate(shardkv_operations_rejected_total[5m])) > 1
+        expr: sum by (job, instance, why) (rate(shardkv_operations_rejected_total[5m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is rejecting operations"
+          summary: "{{ $labels.instance }} is rejecting operations: {{ $labels.why }}"
       - alert: ShardkvHttpErrors
         expr: |
           sum by (job, instance) (

@@ -287,8 +287,29 @@ tests:
       - eval_time: 12m
         alertname: ShardkvTurnsAway
         exp_alerts:
-          - exp_labels: {severity: warning, instance: n1}
-            exp_annotations: {summary: "n1 is rejecting operations"}
+          - exp_labels: {severity: warning, instance: n1, why: node_full}
+            exp_annotations: {summary: "n1 is rejecting operations: node_full"}
+
+  - name: an old backup fires one alert until the next backup, even if a node has a stale time
+    interval: 5m
+    input_series:
+      - {series: 'shardkv_last_backup_timestamp_seconds{job="a", instance="n1"}', values: "60x323 97200x12"}
+      - {series: 'shardkv_last_backup_timestamp_seconds{job="a", instance="n2"}', values: "60x336"}
+      - {series: 'shardkv_last_backup_timestamp_seconds{job="b", instance="n3"}', values: "0x336"}
+    alert_rule_test:
+      - {eval_time: 25h, alertname: ShardkvBackupOld, exp_alerts: []}
+      - {eval_time: 25h, alertname: ShardkvNoBackup, exp_alerts: []}
+      - eval_time: 26h30m
+        alertname: ShardkvBackupOld
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a}
+            exp_annotations: {summary: "the last successful backup is more than 26 hours old"}
+      - eval_time: 26h30m
+        alertname: ShardkvNoBackup
+        exp_alerts:
+          - exp_labels: {severity: warning, job: b}
+            exp_annotations: {summary: "the cluster has never been backed up"}
+      - {eval_time: 27h30m, alertname: ShardkvBackupOld, exp_alerts: []}
 
   - name: the HTTP error ratio counts server errors but not client errors
     interval: 1m

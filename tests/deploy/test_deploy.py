@@ -28,7 +28,8 @@ OF_THE_PROGRAM = {
     "SHARDKV_CONFIG", "SHARDKV_DATA", "SHARDKV_GROUPS", "SHARDKV_REPLICAS", "SHARDKV_ENDPOINTS"
 }  # fmt: skip
 """Names that are no keys of a node's settings: of `shardkv auto`, and of commands in the pod."""
-KNOWN = {sources.variable(key) for key in table.KEY_BY_NAME} | OF_THE_PROGRAM | {credentials.CLEAR}
+CREDENTIALS = {credentials.CLEAR, credentials.TOKEN, credentials.TOKEN_FILE}
+KNOWN = {sources.variable(key) for key in table.KEY_BY_NAME} | OF_THE_PROGRAM | CREDENTIALS
 FILES = sorted(
     path
     for path in DEPLOY.rglob("*")

@@ -107,6 +107,32 @@ hookTimeoutSeconds: 240
 # See "Restore into Kubernetes" in docs/disaster-recovery.md.
 awaitRestore: false
 
+# A CronJob that runs `shardkv backup --keep`. See "Scheduled backups" in docs/disaster-recovery.md.
+backup:
+  enabled: false
+  schedule: "0 2 * * *"
+  timeZone: Etc/UTC
+  # Number of backups to keep. The volume needs space for one more.
+  keep: 7
+  # Name of an existing PersistentVolumeClaim. The chart does not create it, so that the backups
+  # outlive the release.
+  claimName: ""
+  # Name of a Secret whose key `token` holds the token of a user with the backup permission.
+  # Required if the cluster requires authentication.
+  tokenSecretName: ""
+  # Name of a Secret with a client certificate, in the format of `tls.secretName`. Defaults to the
+  # nodes' certificate, which gives the job's pod full access.
+  tlsSecretName: ""
+  # Maximum read rate in MiB/s.
+  rate: 24
+  timeoutSeconds: 21600
+  resources:
+    requests:
+      cpu: 100m
+      memory: 128Mi
+    limits:
+      memory: 512Mi
+
 # Restrict the client and HTTP ports to the nodes and to pods that match `clientLabels`. Use `from`
 # to allow other sources, such as the Prometheus namespace: `- namespaceSelector: ...`.
 networkPolicy:

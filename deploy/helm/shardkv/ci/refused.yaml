@@ -18,6 +18,12 @@
 # Passwords must not be passed as values, because Helm stores and displays them.
 - says: additional properties
   values: {auth: {password: in the clear}}
+- says: backup.claimName
+  values: {backup: {enabled: true}}
+- says: backup.tokenSecretName
+  values: {auth: {secretName: shardkv-auth}, backup: {enabled: true, claimName: backups}}
+- says: keep
+  values: {backup: {keep: 0}}
 - says: location
   values: {location: /zone-a}
 - values: {settings: {hinted_handoff_prefixes: cart/, keep_writes: draft/}}

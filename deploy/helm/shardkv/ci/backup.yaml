@@ -1,0 +1,8 @@
+# Scheduled backups with TLS, authentication and a network policy.
+auth: {secretName: shardkv-auth}
+networkPolicy: {enabled: true, clientLabels: {shardkv-client: "true"}}
+backup:
+  enabled: true
+  claimName: shardkv-backups
+  tokenSecretName: shardkv-backup-token
+  tlsSecretName: shardkv-backup-tls
