@@ -108,6 +108,7 @@ if TYPE_CHECKING:
         NotAFile,
     )
     from shardkv.file_errors import FileIsThere as FileExists
+    from shardkv.interchange.rows import ExportResult, ImportResult, MalformedFile
     from shardkv.protocol.commands import IdempotencyKey
     from shardkv.protocol.lists import Listed
     from shardkv.protocol.lists import Listed as ListEntry
@@ -175,6 +176,8 @@ __all__ = [
     "Change",
     "Holder",
     "FileInfo",
+    "ImportResult",
+    "ExportResult",
     # Errors
     "ShardKVError",
     "BatchCount",
@@ -200,6 +203,7 @@ __all__ = [
     "KeyTooLong",
     "LockLost",
     "LockTimeout",
+    "MalformedFile",
     "NoSuchFile",
     "NotAFile",
     "NotANumber",
@@ -257,6 +261,7 @@ _EXPORTS = {
     "PermissionDenied=NotAllowed TooManyIdempotencyKeys=NamesFull Unauthenticated=NotLoggedIn",
     "shardkv.file_errors": "FileDamaged FileError FileExists=FileIsThere FileNotWritten "
     "FileReplaced IsAFile NoSuchFile NotAFile",
+    "shardkv.interchange.rows": "ExportResult ImportResult MalformedFile",
     "shardkv.protocol.commands": "IdempotencyKey",
     "shardkv.protocol.lists": "Listed ListEntry=Listed",
     "shardkv.settings.tls": "TlsFiles",

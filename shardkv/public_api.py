@@ -18,6 +18,7 @@ _STORE: Final = (
     *("txn", "add", "transact", "snapshot"),
     *("get_with_ttl", "get_living", "remaining", "expire", "persist", "renew"),
     *("usage", "hot"),
+    *("import_file", "export_file"),
     *("copies", "with_copies", "merge"),
     *("watch", "cache", "lease", "lock", "holder", "files"),
 )

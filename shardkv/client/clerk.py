@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from os import PathLike
 from random import Random
 from typing import TYPE_CHECKING, Final, TypeVar, overload
 
@@ -102,6 +103,7 @@ from shardkv.protocol.lists import Listed
 from shardkv.routing import Routing
 from shardkv.transactions import Add, Checked, Done, Written
 from shardkv.types import Append, BatchOperation, Delete, Keep, Living, Put, Row, Version
+from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
     from shardkv.client.hint_nodes import HintNodes
@@ -114,6 +116,7 @@ if TYPE_CHECKING:
     from shardkv.client.txn.ttl_client import FineTtlClient, TtlClient
     from shardkv.client.usage_reports import HotReport, UsageReport
     from shardkv.client.watches import Watch, Watches
+    from shardkv.interchange.rows import ExportResult, ImportResult
     from shardkv.protocol.locks import QueueStatus
 
 __all__ = ["TIMEOUT_SECONDS", "TIMEOUT_SECONDS_MAX", "Clerk", "Controller"]
@@ -1403,6 +1406,83 @@ class Clerk:
         from shardkv.client.wall_clock import wall_ms
 
         return Files(self, wall_ms, self.rng)
+
+    async def import_file(
+        self,
+        path: str | PathLike[str],
+        prefix: bytes | str = b"",
+        *,
+        format: str | None = None,
+        encoding: str | None = None,
+        separator: str | None = None,
+        header: bool | None = None,
+        key_field: str | None = None,
+        value_field: str | None = None,
+        ttl_field: str | None = None,
+    ) -> "ImportResult":
+        """Write the rows of a CSV, JSON Lines or JSON file, or of a `shardkv export`.
+
+        The whole file is validated first. Options that are None are detected, and a guess issues a
+        `UserWarning`. The import is not atomic: if a write fails, its error is raised as by `put`,
+        with a note that says which rows were written.
+
+        Args:
+            path: The file to read.
+            prefix: A prefix to add to every key.
+            format: `"csv"`, `"jsonl"` or `"json"`.
+            encoding: The encoding of a file without a byte order mark, such as `"windows-1250"`.
+            separator: The character between CSV columns.
+            header: Whether the first CSV row names the columns.
+            key_field: The field or column of the key. A CSV column can also be given by number,
+                starting at `"1"`. Defaults to `"key"`.
+            value_field: The field or column of the value, or `"*"` for the whole row as JSON.
+                Defaults to `"value"`.
+            ttl_field: The field or column of the TTL in seconds.
+
+        Raises:
+            MalformedFile: A row is invalid, or the file is ambiguous. Nothing was written.
+            OSError: The file cannot be read.
+        """
+        with fork_safe():
+            from shardkv.client.import_export import import_file
+            from shardkv.interchange.rows import ImportOptions
+
+        fields = key_field, value_field, ttl_field
+        options = ImportOptions(format, encoding, separator, header, *fields)
+        return await import_file(self, path, octets(prefix, "prefix"), options)
+
+    async def export_file(
+        self,
+        path: str | PathLike[str],
+        prefix: bytes | str = b"",
+        *,
+        format: str | None = None,
+        keep_ttl: bool = True,
+        overwrite: bool = False,
+    ) -> "ExportResult":
+        """Write the keys that start with `prefix` to a CSV, JSON Lines or JSON file.
+
+        The file appears only when it is complete. Like `list`, an export is not a snapshot. Stored
+        files are skipped and counted.
+
+        Args:
+            path: The file to create.
+            prefix: The prefix of the keys to export. By default, all keys are exported.
+            format: `"csv"`, `"jsonl"` or `"json"`. By default, the extension of `path` decides.
+            keep_ttl: Whether to export keys that have a TTL, with their remaining time, or to skip
+                them.
+            overwrite: Whether to replace an existing file.
+
+        Raises:
+            InvalidArgument: The format is unknown, or it is `"json"` and a key has a TTL or binary
+                data.
+            OSError: The file already exists or cannot be written.
+        """
+        with fork_safe():
+            from shardkv.client.import_export import export_file
+
+        start = octets(prefix, "prefix")
+        return await export_file(self, path, start, format, keep_ttl=keep_ttl, overwrite=overwrite)
 
     def session(self, token: str | None = None) -> ReadSession:
         """Create a session for read-your-writes and monotonic reads.

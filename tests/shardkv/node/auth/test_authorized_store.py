@@ -35,6 +35,8 @@ NOT_OFFERED = {
     *("asked", "asked_life", "asked_put"),  # for the Redis gateway, whose clerks are its users'
     *("engine", "engine_for", "remember", "watches_reads"),  # for `CallingThread`
     *("compact", "compacts_with"),  # for an embedded store
+    # These use the caller's file system.
+    *("import_file", "export_file"),
     # The node's own.
     *("aclose", "close", "closes_with", "check_cluster"),
 }

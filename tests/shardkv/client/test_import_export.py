@@ -1,0 +1,121 @@
+"""Tests for `import_file` and `export_file` in the blocking and asyncio clients."""
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import shardkv
+from shardkv import aio
+from shardkv.cli.export_command import NAME, ExportWriter
+from shardkv.client.import_export import BATCH_ROWS
+from shardkv.interchange.native import FilePart
+from shardkv.protocol.lists import Listed
+from shardkv.types import Version
+
+FORMATS = Path(__file__).parents[2] / "formats"
+
+
+@pytest.fixture
+def kv() -> Iterator[shardkv.Store]:
+    with shardkv.open(":memory:", shards=4) as store:
+        yield store
+
+
+@pytest.mark.parametrize("name", ["out.csv", "out.jsonl"])
+def test_keys_and_ttls_are_restored(kv: shardkv.Store, tmp_path: Path, name: str) -> None:
+    kv.put(b"a/\xff", b"\0")
+    kv.put("a/t", "=1", ttl=60)
+    kv.put("other", "1")
+    with kv.files.open("a/file", "wb") as file:
+        file.write(b"data")
+
+    exported = kv.export_file(tmp_path / name, "a/")
+
+    assert exported == (2, (tmp_path / name).stat().st_size, 0, 1)
+    assert kv.import_file(tmp_path / name, "b/") == (2, 3)
+    assert {row.key: row.value for row in kv.list("b/", values=True)} == {
+        b"b/a/\xff": b"\0",
+        b"b/a/t": b"=1",
+    }
+    assert 0 < (kv.remaining("b/a/t") or 0) <= 60
+    assert kv.remaining(b"b/a/\xff") is None
+
+
+def test_a_failed_export_leaves_the_destination_alone(kv: shardkv.Store, tmp_path: Path) -> None:
+    out = tmp_path / "out.json"
+    out.write_text("kept")
+    kv.put("t", "1", ttl=60)
+
+    with pytest.raises(FileExistsError):
+        kv.export_file(out)
+    with pytest.raises(shardkv.InvalidArgument, match="keep_ttl=False"):
+        kv.export_file(out, overwrite=True)
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["kept"]
+
+    assert kv.export_file(out, overwrite=True, keep_ttl=False).skipped_ttl == 1
+    assert out.read_text() == "{\n}\n"
+
+
+def test_an_invalid_last_row_prevents_all_writes(kv: shardkv.Store, tmp_path: Path) -> None:
+    (tmp_path / "in.csv").write_text("key,value\n" + "a,1\n" * 1000 + "b\n")
+
+    with pytest.raises(shardkv.MalformedFile, match="nothing was written") as caught:
+        kv.import_file(tmp_path / "in.csv")
+
+    assert caught.value.line == 1002
+    assert "a" not in kv
+
+
+def test_a_guess_warns_and_the_last_row_for_a_key_wins(kv: shardkv.Store, tmp_path: Path) -> None:
+    (tmp_path / "in.csv").write_text("".join(f"a,{number}\n" for number in range(1000)))
+
+    with pytest.warns(UserWarning, match="header=True or header=False"):
+        kv.import_file(tmp_path / "in.csv")
+
+    assert kv.get("a") == b"999"
+
+
+def test_a_checksummed_export_is_imported_with_its_files(kv: shardkv.Store, tmp_path: Path) -> None:
+    with ExportWriter(tmp_path, b"") as writer:
+        writer.add_part(FilePart(b"file", 4, b"da", 0))
+        writer.add_part(FilePart(b"file", 4, b"ta", 2))
+        writer.add(Listed(b"key", Version(1), b"1"))
+
+    assert kv.import_file(tmp_path / NAME, "p/") == (2, 5)
+    assert kv.get("p/key") == b"1"
+    with kv.files.open("p/file") as file:
+        assert file.read() == b"data"
+
+
+@pytest.mark.parametrize(("name", "expires"), [("export-1.jsonl", False), ("export-2.jsonl", True)])
+def test_earlier_exports_can_be_imported(kv: shardkv.Store, name: str, expires: bool) -> None:
+    kv.import_file(FORMATS / name)
+
+    assert kv.get("user/t") == b"=1+1"
+    assert (kv.remaining("user/t") is not None) == expires
+
+
+def test_a_failed_write_says_which_lines_were_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "in.csv").write_text("key,value\n" + "".join(f"{n},v\n" for n in range(2000)))
+    put = aio.Store.put
+
+    async def failing(kv: aio.Store, key: bytes, value: bytes, ttl: None) -> Version:
+        if key == b"600":
+            raise shardkv.Closed
+        return await put(kv, key, value)
+
+    async def main() -> None:
+        async with aio.open(":memory:", shards=4) as kv:
+            with pytest.raises(shardkv.Closed) as caught:
+                await kv.import_file(tmp_path / "in.csv")
+            stored = {int(row.key) async for row in kv.list()}
+        assert set(range(BATCH_ROWS)) <= stored <= set(range(2 * BATCH_ROWS))
+        assert "first 512 rows were written" in caught.value.__notes__[0]
+        assert "lines 514 to 1025" in caught.value.__notes__[0]
+
+    monkeypatch.setattr(aio.Store, "put", failing)
+    asyncio.run(main())
