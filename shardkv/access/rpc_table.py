@@ -16,6 +16,7 @@ from shardkv.protocol import (
     alarms,
     backup,
     change_feed,
+    compaction,
     data_directories,
     events,
     feature_levels,
@@ -130,6 +131,10 @@ RPCS: Final[Mapping[str, Rpc]] = {
     admin.BEAT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.BEAT_2: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.SILENT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    # Disk space
+    compaction.COMPACT: Rpc(
+        AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Nothing
+    ),
     # Backup
     backup.STILL: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.OPEN: Rpc(

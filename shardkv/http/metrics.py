@@ -31,6 +31,7 @@ from shardkv.http.cluster import placement_of
 from shardkv.http.node_view import AccessStats, RunningNode, StartingNode
 from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.audit import DOORS
+from shardkv.node.compaction import Compactor
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 
 
@@ -158,6 +159,7 @@ class _NodeCollector(Collector):
             yield from _locks(node.assembly)
             yield from _usage(node.assembly)
             yield from _databases(node.databases)
+            yield from _compaction(node.compactor)
             if node.assembly.keeper is not None:
                 yield from _hinted_writes(node.assembly.keeper)
             yield from _scrubber(*node.inspector.counts if node.inspector else (0, 0))
@@ -549,6 +551,37 @@ def _databases(databases: NodeDatabases | None) -> Iterator[Family]:
         "shardkv_fsync_seconds", "Time to write and fsync a batch.", "database", syncs
     )
     yield reads
+
+
+def _compaction(compactor: Compactor | None) -> Iterator[Family]:
+    dead = GaugeMetricFamily(
+        "shardkv_database_dead_bytes",
+        "Estimated space that deleted and overwritten data occupies in a database's tables.",
+        labels=("database",),
+    )
+    deferred = GaugeMetricFamily(
+        "shardkv_compaction_deferred",
+        "1 while a compaction waits for free disk space or for an open snapshot.",
+        labels=("database",),
+    )
+    runs = CounterMetricFamily(
+        "shardkv_compactions", "Compactions, automatic or requested.", labels=("database",)
+    )
+    freed = CounterMetricFamily(
+        "shardkv_compaction_freed_bytes",
+        "Bytes by which those compactions shrank the tables.",
+        labels=("database",),
+    )
+    seconds = CounterMetricFamily(
+        "shardkv_compaction_seconds", "Time spent in those compactions.", labels=("database",)
+    )
+    for name, database in compactor.databases.items() if compactor is not None else ():
+        dead.add_metric((name,), database.dead_bytes)
+        deferred.add_metric((name,), int(bool(database.deferred)))
+        runs.add_metric((name,), database.compactions)
+        freed.add_metric((name,), database.freed_bytes)
+        seconds.add_metric((name,), database.seconds)
+    yield from (dead, deferred, runs, freed, seconds)
 
 
 def _disk(node: StartingNode, database_bytes: Mapping[str, int]) -> Iterator[Family]:

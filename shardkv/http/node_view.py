@@ -16,6 +16,7 @@ from shardkv.diagnosis.shard_availability import missing_here
 from shardkv.http.cluster_events import MonitorContext
 from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.audit import Door
+from shardkv.node.compaction import Compactor
 from shardkv.node.event_log import EventRecorder, missing_replicas
 from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
 from shardkv.protocol.data_directories import NodeLocation
@@ -72,6 +73,8 @@ class RunningNode(NamedTuple):
     """Maintains the event log. None if the node has no event recorder."""
     inspector: Scrubber | None = None
     """Compares replicas. None if the node has no scrubber."""
+    compactor: Compactor | None = None
+    """Frees disk space. None if the node keeps everything in memory."""
 
     @property
     def view(self) -> View | None:

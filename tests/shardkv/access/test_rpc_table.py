@@ -30,6 +30,7 @@ access.who           OPEN     ANSWERED
 admin.beat           OPERATE  DEFERRED
 admin.beat2          OPERATE  DEFERRED
 admin.change_members OPERATE  DEFERRED      audited
+admin.compact        OPERATE  DEFERRED      audited
 admin.create_group   OPERATE  DEFERRED      audited
 admin.create_replica OPERATE  DEFERRED      audited
 admin.events         USER     UNREGISTERED
