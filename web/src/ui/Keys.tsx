@@ -12,6 +12,7 @@ import { EVERYTHING, isValid, parentOf } from '../model/selection'
 import { shardsOf } from '../model/state'
 import type { Open } from '../model/places'
 import { Copies, KeysWithCopies } from './Copies'
+import { DeletePrefix } from './DeletePrefix'
 import { KeyEditor } from './KeyEditor'
 import { KeyCount, RangeFields } from './KeyRange'
 import { NewKey } from './NewKey'
@@ -167,6 +168,7 @@ function Browser({ readable }: { readable: readonly string[] }) {
             </Button>
           )}
           <KeyCount key={round} prefix={asked} selection={selection} />
+          {selection.start === '' && selection.end === '' && <DeletePrefix prefix={asked} changed={again} />}
         </div>
         {!readable.includes('') && (
           <div className="prefixes" role="group" aria-label="Your prefixes">
