@@ -30,7 +30,7 @@ from shardkv.datadir import node_directory
 from shardkv.errors import CheckFailed, NotAllowed
 from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.process.node import Node
-from shardkv.protocol import change_feed, hinted_handoff, kv, lists, locks, reads
+from shardkv.protocol import admin, change_feed, hinted_handoff, kv, lists, locks, reads, usage
 from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Part, Prolong
@@ -82,6 +82,10 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         reads.READ: reads.encode_read(read),
         lists.LIST: lists.encode_list(page),
         change_feed.CHANGE_FEED: change_feed.encode_feed_request(watch),
+        usage.SCAN: admin.encode(
+            usage.ScanRequest(gid, 0, usage.ScanOptions(key, b"/", 1, 9), ((0, b""),))
+        ),
+        usage.HOT: admin.encode(usage.HotRequest(key, 9)),
         locks.QUEUE: locks.encode_queue(locks.QueueQuestion(gid, 0, 0, key, key)),
         hinted_handoff.KEEP: hinted_handoff.encode_question(
             hinted_handoff.Question(hinted_handoff.HintedOp.GET, key, None, 1000)
