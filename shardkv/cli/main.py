@@ -84,6 +84,7 @@ COMMANDS: Final = {
     "txn": ("shardkv.cli.transactions:txn", "Run a conditional transaction."),
     "snapshot": ("shardkv.cli.transactions:snapshot", "Read several keys at one point in time."),
     "list": ("shardkv.cli.keys:list_", "List keys in order."),
+    "count": ("shardkv.cli.ranges:count", "Count keys."),
     "lock": ("shardkv.cli.locks:lock", "Run a command while holding a lock."),
     "lease": ("shardkv.cli.locks:lease", "Keep a key alive while a command runs."),
     "watch": ("shardkv.cli.watch:watch", "Watch keys for changes."),
@@ -120,7 +121,7 @@ SECTIONS: Final = {
     "Keys": (
         *("put", "get", "append", "delete", "add", "expire", "persist"),
         *("batch", "txn", "snapshot", "merge"),
-        *("list", "watch", "lock", "lease", "files", "import", "export"),
+        *("list", "count", "watch", "lock", "lease", "files", "import", "export"),
     ),
     "Clusters": ("status", "top", "du", "hot", "ctl", "backup", "restore", "bench"),
     "Users": ("user", "access", "login", "logout", "whoami"),

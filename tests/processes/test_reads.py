@@ -80,3 +80,14 @@ def test_a_stale_read_that_nobody_is_new_enough_for_is_3(cluster: Cluster) -> No
     assert (wide.status, wide.out) == (0, b"hello")
     assert narrow.status == 3
     assert "no replica is known to be at most 0.01 s old" in narrow.err
+
+
+def test_ranges_levels_and_counts(cluster: Cluster) -> None:
+    assert cluster.cli("batch", "tree/a", "1", "tree/b/1", "2", "tree/c", "3").status == 0
+    level = cluster.cli("list", "tree/", "--delimiter", "/", "--end", "tree/c", "--reverse")
+    assert level.out == b"tree/b/\ntree/a\n"
+    assert cluster.cli("count", "tree/", "--start", "tree/b").out == b"2\n"
+    assert json.loads(cluster.cli("count", "tree/", "--json").out) == {"count": 3}
+    empty = cluster.cli("count", "--start", "z", "--end", "a")
+    assert (empty.status, empty.out) == (0, b"0\n") and "range is empty" in empty.err
+    assert cluster.cli("list", "--all", "--reverse").status == 2
