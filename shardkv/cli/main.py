@@ -89,7 +89,7 @@ COMMANDS: Final = {
     "lease": ("shardkv.cli.locks:lease", "Keep a key alive while a command runs."),
     "watch": ("shardkv.cli.watch:watch", "Watch keys for changes."),
     "files": ("shardkv.cli.files:files", "Upload, download and list files of any size."),
-    "import": ("shardkv.cli.import_command:import_", "Import a directory tree or an export file."),
+    "import": ("shardkv.cli.import_command:import_", "Import a directory, an export, CSV or JSON."),
     "export": ("shardkv.cli.export_command:export", "Export keys and values to a file."),
     "status": ("shardkv.cli.status:status", "Show the status of nodes, groups and shards."),
     "top": ("shardkv.cli.top:top", "Monitor throughput, latency and migrations live."),
