@@ -34,6 +34,9 @@ it('shows the largest and the busiest keys, and descends into a prefix', async (
   await prefixes.getByRole('link', { name: 'user/' }).click()
   await page.getByText('24 keys').waitFor()
   expect(await prefixes.getByRole('link').allInnerTexts()).toEqual(['user/2/', 'user/1/', 'user/0/'])
+  await page.setViewportSize({ width: 360, height: 740 })
+  await sound(page)
+  await page.setViewportSize({ width: 1440, height: 900 })
 })
 
 it.each([['Load', 'light', /writes\/s/], ['Size', 'light', /keys?, /], ['Size', 'dark', /keys?, /]] as const)(
