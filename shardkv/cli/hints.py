@@ -60,12 +60,14 @@ COMMANDS_MEANT: Final = {
     "query": "'get' or 'list' for keys, or 'ctl query' for the configuration",
     "replace": "'put' for a key, or 'ctl replace' for a node",
     "copies": "'list --copies' for siblings, or 'ctl copies' for the replication factor",
+    **dict.fromkeys(("defrag", "vacuum"), "ctl compact"),
     "verify": "'ctl verify' for replicas, or 'backup verify' for a backup",
 }
 """Commands of other stores, and their equivalents. An entry with quotes is printed verbatim."""
 
 CTL_COMMANDS_MEANT: Final = {
     **dict.fromkeys(("status", "members"), "shardkv status"),
+    **dict.fromkeys(("defrag", "vacuum"), "compact"),
     "add-node": "shardkv init --join",
     **dict.fromkeys(("remove-node", "decommission"), "'drain', and then 'forget'"),
     "add": "'add-replica' for a replica, or 'join' for a group",

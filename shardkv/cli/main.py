@@ -182,6 +182,7 @@ CTL_COMMANDS: Final = {
         "Show the next self-healing step.",
     ),
     "verify": ("shardkv.cli.verify:verify", "Check that the replicas of each group are identical."),
+    "compact": ("shardkv.cli.compact:compact", "Free the disk space of deleted data now."),
     "explain": ("shardkv.cli.explain:explain", "Diagnose a key, shard, group or node."),
     "transfer": ("shardkv.cli.replicas:transfer", "Transfer the leadership of a group to a node."),
     "wait": ("shardkv.cli.replicas:wait", "Wait until every group is healthy."),

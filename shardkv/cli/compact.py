@@ -1,0 +1,63 @@
+"""`shardkv ctl compact`: free the disk space of deleted data now."""
+
+import click
+
+from shardkv.admin.compaction import NodeCompaction, compact_nodes, compaction_report
+from shardkv.cli.connection import connect_cluster
+from shardkv.cli.request import Request, cluster_options_with_timeout, print_json, run
+from shardkv.errors import Unavailable
+from shardkv.protocol.compaction import COMPACT_SECONDS
+from shardkv.util.text import byte_size
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shardkv ctl compact
+  shardkv ctl compact n2 --json
+"""
+)
+@click.argument("nodes", nargs=-1, metavar="[NODE]...")
+@cluster_options_with_timeout(COMPACT_SECONDS)
+def compact(request: Request, nodes: tuple[str, ...]) -> None:
+    """Free the disk space of deleted data on all nodes, or on the given nodes.
+
+    Nodes free most of this space by themselves within minutes. This command rewrites all of a
+    node's data, one node at a time, while the cluster keeps serving. It never changes a key. The
+    timeout applies to each node.
+
+    Exits with status 3 if a node did not respond or could not compact everything.
+    """
+
+    async def work() -> list[NodeCompaction]:
+        async with connect_cluster(request, "ctl") as reached:
+            reached.needs_operator()
+            survey = await reached.survey()
+            addresses = {
+                node: survey.clients[node] for node in survey.seen if node in survey.clients
+            }
+            addresses |= {node: status.client for node, status in survey.seen.items() if status}
+            if not addresses:
+                raise Unavailable("no node responded, so nothing was compacted")
+            outcomes = []
+            async for one in compact_nodes(reached.transport, addresses, nodes, request.timeout):
+                outcomes.append(one)
+                if not request.as_json:
+                    click.echo(_line(one))
+            return outcomes
+
+    report = compaction_report(run(work()))
+    if request.as_json:
+        print_json(report)
+    elif len(report["nodes"]) > 1:
+        click.echo(f"freed {byte_size(report['freed_bytes'])} in total")
+    if not report["complete"]:
+        raise SystemExit(3)
+
+
+def _line(outcome: NodeCompaction) -> str:
+    node, sizes, error = outcome
+    if sizes is None:
+        return f"{node}: not compacted: {error}"
+    line = f"{node}: freed {byte_size(sizes.freed)}, now uses {byte_size(sizes.after)}"
+    return f"{line}; incomplete: {error}" if error else line
