@@ -55,7 +55,10 @@ if TYPE_CHECKING:
         ShardUsage,
         UsageReport,
     )
+    from shardkv.client.views.blocking_view import TransactionView, View
+    from shardkv.client.views.codecs import Codec
     from shardkv.client.watches import Changes as Watch
+    from shardkv.codec_errors import DecodeError, EncodeError
     from shardkv.consistency import Consistency
     from shardkv.coordination import Change, Holder
     from shardkv.errors import (
@@ -133,7 +136,9 @@ __all__ = [
     "TlsFiles",
     "Pem",
     # Objects that a blocking client returns. `shardkv.aio` has their asyncio counterparts.
+    "View",
     "Transaction",
+    "TransactionView",
     "Lock",
     "HeldLock",
     "Lease",
@@ -155,6 +160,7 @@ __all__ = [
     "TxnCheck",
     "KEEP",
     "Keep",
+    "Codec",
     "Consistency",
     "ReadSession",
     "IdempotencyKey",
@@ -187,7 +193,9 @@ __all__ = [
     "ClusterMismatch",
     "ConfigError",
     "DataUnusable",
+    "DecodeError",
     "DiskFull",
+    "EncodeError",
     "FileDamaged",
     "FileError",
     "FileExists",
@@ -249,7 +257,10 @@ _EXPORTS = {
     "shardkv.client.usage_reports": (
         "HotKey HotReport HotShard KeyUsage PrefixUsage ShardUsage UsageReport"
     ),
+    "shardkv.client.views.blocking_view": "TransactionView View",
+    "shardkv.client.views.codecs": "Codec",
     "shardkv.client.watches": "Watch=Changes",
+    "shardkv.codec_errors": "DecodeError EncodeError",
     "shardkv.consistency": "Consistency",
     "shardkv.coordination": "Change Holder",
     "shardkv.errors": "BatchCount BatchTooLong CheckFailed Closed DataUnusable DiskFull Forked "

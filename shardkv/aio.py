@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from shardkv.client.recipes.files import FileWriter as FileWriter
     from shardkv.client.recipes.leases import Lease as Lease
     from shardkv.client.recipes.locks import Lock as Lock
+    from shardkv.client.views.async_view import TransactionView as TransactionView
+    from shardkv.client.views.async_view import View as View
     from shardkv.client.watches import Watch as Watch
     from shardkv.settings.tls import TlsFiles
 
@@ -64,6 +66,8 @@ _LAZY: Final = {
     "HeldLock": ("shardkv.client.recipes.locks", "Held"),
     "Lease": ("shardkv.client.recipes.leases", "Lease"),
     "Lock": ("shardkv.client.recipes.locks", "Lock"),
+    "TransactionView": ("shardkv.client.views.async_view", "TransactionView"),
+    "View": ("shardkv.client.views.async_view", "View"),
     "Watch": ("shardkv.client.watches", "Watch"),
 }
 """Public classes that are imported on first use. This repeats the imports above for run time."""

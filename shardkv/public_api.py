@@ -20,11 +20,16 @@ _STORE: Final = (
     *("usage", "hot"),
     *("import_file", "export_file"),
     *("copies", "with_copies", "merge"),
-    *("watch", "cache", "lease", "lock", "holder", "files"),
+    *("view", "watch", "cache", "lease", "lock", "holder", "files"),
 )
 _HELD_LOCK: Final = (
     *("token", "lost", "sure", "check", "release"),
     *("put", "append", "delete", "add", "batch", "txn", "transact", "files"),
+)
+_VIEW: Final = (
+    *("get", "put", "delete", "remaining", "expire", "persist"),
+    *("put_if_absent", "setdefault", "pop", "modify", "within"),
+    *("get_many", "put_many", "delete_many", "clear", "keys", "items", "values", "scan"),
 )
 _CACHE: Final = ("get", "put", "delete", "hits", "misses")
 _FILES: Final = ("open", "stat", "list", "delete")
@@ -36,6 +41,11 @@ MEMBERS: Final[Mapping[str, tuple[str, ...]]] = {
     "shardkv.aio.Opening": (),
     "shardkv.Transaction": ("get", "put"),
     "shardkv.aio.Transaction": ("get", "put"),
+    "shardkv.View": (*_VIEW, "popitem", "update"),
+    "shardkv.aio.View": (*_VIEW, "contains", "count"),
+    "shardkv.TransactionView": ("get", "put", "delete"),
+    "shardkv.aio.TransactionView": ("get", "put", "delete"),
+    "shardkv.Codec": ("dumps", "loads"),
     "shardkv.Lock": (),
     "shardkv.aio.Lock": ("acquire",),
     "shardkv.HeldLock": _HELD_LOCK,

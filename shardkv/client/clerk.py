@@ -6,19 +6,19 @@ This module contains the public methods, which only validate their arguments and
   possible outcomes.
 - `Transactions` and `TtlClient` run transactions and TTL operations. Each is a subclass of
   `Operations` with its own links.
-- Listings, watches, caches, leases, locks and files each have their own module.
+- Listings, views, watches, caches, leases, locks and files each have their own module.
 
 `shardkv/consistency.py` describes the consistency levels of reads.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from datetime import timedelta
 from os import PathLike
 from random import Random
-from typing import TYPE_CHECKING, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
 
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardConfig, ShardId
@@ -44,7 +44,7 @@ from shardkv.client.engine.operation import BatchPending, Pending
 from shardkv.client.engine.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
-from shardkv.client.engine.shared_state import Tracer
+from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX, Tracer
 from shardkv.client.listing import ListPage, Lists
 from shardkv.client.selection import select
 from shardkv.client.txn.key_queues import KeyQueues
@@ -115,6 +115,8 @@ if TYPE_CHECKING:
     from shardkv.client.recipes.locks import Lock
     from shardkv.client.txn.ttl_client import FineTtlClient, TtlClient
     from shardkv.client.usage_reports import HotReport, UsageReport
+    from shardkv.client.views.async_view import View
+    from shardkv.client.views.codecs import Codec
     from shardkv.client.watches import Watch, Watches
     from shardkv.interchange.rows import ExportResult, ImportResult
     from shardkv.protocol.locks import QueueStatus
@@ -561,7 +563,7 @@ class Clerk:
         async def one(key: Key) -> Version:
             return await self.put(key, asked[key], ttl=ttl, session=session, timeout=timeout)
 
-        done, failure = await for_each_key(one, [*asked])
+        done, failure = await for_each_key(one, [*asked], _writes_at_once(asked.values()))
         if failure is not None:
             failure.add_note(f"put_many: {len(done)} of {len(asked)} keys were written")
             raise failure
@@ -1272,7 +1274,60 @@ class Clerk:
         )
         return [given[name] for name in gone]
 
-    # Watches, caches, leases, locks and files
+    # Views, watches, caches, leases, locks and files
+
+    @overload
+    def view(
+        self,
+        prefix: bytes | str,
+        codec: Literal["json", "msgpack"] = "json",
+        *,
+        ttl: float | timedelta | Keep | None = None,
+    ) -> "View[Any]": ...
+    @overload
+    def view(
+        self,
+        prefix: bytes | str,
+        codec: Literal["text"],
+        *,
+        ttl: float | timedelta | Keep | None = None,
+    ) -> "View[str]": ...
+    @overload
+    def view(
+        self,
+        prefix: bytes | str,
+        codec: Literal["bytes"],
+        *,
+        ttl: float | timedelta | Keep | None = None,
+    ) -> "View[bytes]": ...
+    @overload
+    def view(
+        self, prefix: bytes | str, codec: "Codec[T]", *, ttl: float | timedelta | Keep | None = None
+    ) -> "View[T]": ...
+    def view(
+        self,
+        prefix: bytes | str,
+        codec: "Codec[Any] | str" = "json",
+        *,
+        ttl: float | timedelta | Keep | None = None,
+    ) -> "View[Any]":
+        """Return the keys that start with `prefix` as a view with typed values.
+
+        ```python
+        users = kv.view("user/")
+        await users.put("ada", {"name": "Ada"})
+        ```
+
+        Args:
+            prefix: The prefix that the view adds to its keys.
+            codec: `"json"`, `"msgpack"`, `"text"`, `"bytes"`, or your own `Codec`.
+            ttl: The TTL of writes that do not pass their own, as for `put`.
+        """
+        with fork_safe():  # Imported on first use.
+            from shardkv.client.views.async_view import View
+            from shardkv.client.views.schema import Schema
+
+        return View(self, Schema(prefix, codec, ttl))
 
     def watch(
         self,
@@ -1789,13 +1844,13 @@ class Clerk:
 
 
 async def for_each_key(
-    act: Callable[[Key], Awaitable[T]], keys: Sequence[Key]
+    act: Callable[[Key], Awaitable[T]], keys: Sequence[Key], at_once: int = MANY
 ) -> tuple[dict[Key, T], BaseException | None]:
     """Call `act` concurrently for each key, and return the results and the first error."""
     done: dict[Key, T] = {}
     failure: BaseException | None = None
-    for begin in range(0, len(keys), MANY):
-        some = keys[begin : begin + MANY]
+    for begin in range(0, len(keys), at_once):
+        some = keys[begin : begin + at_once]
         answers = await asyncio.gather(*[act(key) for key in some], return_exceptions=True)
         for key, answer in zip(some, answers, strict=True):
             if not isinstance(answer, BaseException):
@@ -1803,6 +1858,15 @@ async def for_each_key(
             elif failure is None:
                 failure = answer
     return done, failure
+
+
+def _writes_at_once(values: Iterable[object]) -> int:
+    """Return how many of these values to write concurrently, within the limit of bytes in flight.
+
+    A character takes up to four bytes, and half of the limit is left for keys and other callers.
+    """
+    largest = max((len(value) for value in values if isinstance(value, Sized)), default=0)
+    return max(1, min(MANY, OPERATIONS_BYTES_MAX // (8 * largest + 1)))
 
 
 def reject_file_head(key: bytes | str, row: Row) -> Row:

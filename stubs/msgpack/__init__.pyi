@@ -9,6 +9,7 @@ def packb(
     default: Callable[[Any], Any] | None = ...,
     use_bin_type: bool = ...,
     strict_types: bool = ...,
+    datetime: bool = ...,
 ) -> bytes: ...
 def unpackb(
     packed: bytes | bytearray | memoryview,
@@ -21,6 +22,8 @@ def unpackb(
     max_array_len: int = ...,
     max_map_len: int = ...,
     max_ext_len: int = ...,
+    timestamp: int = ...,
+    object_pairs_hook: Callable[[Any], Any] | None = ...,
 ) -> Any: ...
 
 class Packer:

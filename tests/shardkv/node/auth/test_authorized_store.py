@@ -20,6 +20,7 @@ NOT_OFFERED = {
     # For programs that stay connected, and for parts of the clerk itself.
     *("at_one_node", "keeps_by"),  # of writes that one node keeps
     *(
+        "view",
         "cache",
         "lease",
         "lock",

@@ -1,0 +1,396 @@
+"""The blocking client's typed view of a prefix.
+
+Codecs and the function of `modify` run in the calling thread, so they may use the store themselves
+and never delay the client's event loop.
+"""
+
+from collections.abc import (
+    Callable,
+    ItemsView,
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    ValuesView,
+)
+from contextlib import suppress
+from datetime import timedelta
+from itertools import chain, islice
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
+
+from shardkv.client.blocking import Transaction
+from shardkv.client.views.schema import (
+    MISSING,
+    Schema,
+    WriteTtl,
+    before_modify,
+    check_modified,
+    or_default,
+)
+from shardkv.errors import VersionMismatch
+
+if TYPE_CHECKING:
+    from _typeshed import SupportsKeysAndGetItem
+
+    from shardkv.sync import Store
+
+V = TypeVar("V")
+Default = TypeVar("Default")
+
+UPDATE_KEYS: Final = 1_000
+"""Number of items that `update` holds in memory and writes concurrently."""
+
+
+class View(MutableMapping[str, V]):
+    """The keys under a prefix as a mutable mapping with typed values, returned by `Store.view`.
+
+    Keys are strings without the prefix. The view caches nothing: every read returns a new object,
+    and changing that object does not change the store. Use `modify` for that.
+
+    Iteration is in the byte order of the keys and fetches a page at a time. It is not a snapshot,
+    and you may write to the view while you iterate over it. A view can be shared between threads.
+
+    In addition to the errors of the store, reads raise `DecodeError` and writes `EncodeError` if
+    the codec fails. A `ttl` argument defaults to the view's TTL and is otherwise as for
+    `Store.put`.
+    """
+
+    def __init__(self, store: "Store", schema: Schema[V]) -> None:
+        self._store, self._schema = store, schema
+
+    def __repr__(self) -> str:
+        return f"<shardkv.View {self._schema}>"
+
+    # Single keys
+
+    def __getitem__(self, key: str) -> V:
+        value: V = or_default(key, self.get(key, MISSING), MISSING)
+        return value
+
+    def __setitem__(self, key: str, value: V) -> None:
+        self.put(key, value)
+
+    def __delitem__(self, key: str) -> None:
+        if not self.delete(key):
+            raise KeyError(key)
+
+    def __contains__(self, key: object) -> bool:
+        return self._schema.key(key) in self._store
+
+    @overload
+    def get(self, key: str, *, timeout: float | None = None) -> V | None: ...
+    @overload
+    def get(self, key: str, default: V, *, timeout: float | None = None) -> V: ...
+    @overload
+    def get(self, key: str, default: Default, *, timeout: float | None = None) -> V | Default: ...
+    def get(self, key: str, default: object = None, *, timeout: float | None = None) -> object:
+        """Return the value of a key, or `default` if the key does not exist."""
+        stored = self._schema.key(key)
+        data = self._store.get(stored, timeout=timeout)
+        return default if data is None else self._schema.decode(stored, data)
+
+    def put(self, key: str, value: V, *, ttl: WriteTtl = ..., timeout: float | None = None) -> None:
+        """Set the value of a key, like `view[key] = value`. `ttl=None` writes without a TTL."""
+        stored = self._schema.key(key)
+        data = self._schema.encode(stored, value)
+        self._store.put(stored, data, ttl=self._schema.ttl(ttl), timeout=timeout)
+
+    def delete(self, key: str, *, timeout: float | None = None) -> bool:
+        """Delete a key without decoding its value, and return whether it existed."""
+        return any(self.delete_many([key], timeout=timeout).values())
+
+    def remaining(self, key: str, *, timeout: float | None = None) -> float | None:
+        """Return the remaining TTL in seconds, or None if the key has no TTL or does not exist."""
+        return self._store.remaining(self._schema.key(key), timeout=timeout)
+
+    def expire(self, key: str, ttl: float | timedelta, *, timeout: float | None = None) -> bool:
+        """Set the TTL of a key, and return whether the key exists."""
+        return self._store.expire(self._schema.key(key), ttl, timeout=timeout)
+
+    def persist(self, key: str, *, timeout: float | None = None) -> bool:
+        """Remove the TTL of a key, and return whether the key exists."""
+        return self._store.persist(self._schema.key(key), timeout=timeout)
+
+    # Atomic operations
+
+    def put_if_absent(
+        self, key: str, value: V, *, ttl: WriteTtl = ..., timeout: float | None = None
+    ) -> bool:
+        """Atomically create a key unless it exists, and return whether this call created it."""
+        stored = self._schema.key(key)
+        data = self._schema.encode(stored, value)
+        try:
+            self._store.put(stored, data, ttl=self._schema.ttl(ttl), if_version=0, timeout=timeout)
+        except VersionMismatch:
+            return False
+        return True
+
+    @overload
+    def setdefault(
+        self: "View[Default | None]",
+        key: str,
+        default: None = None,
+        *,
+        ttl: WriteTtl = ...,
+        timeout: float | None = None,
+    ) -> Default | None: ...
+    @overload
+    def setdefault(
+        self, key: str, default: V, *, ttl: WriteTtl = ..., timeout: float | None = None
+    ) -> V: ...
+    def setdefault(
+        self, key: str, default: Any = None, *, ttl: WriteTtl = ..., timeout: float | None = None
+    ) -> Any:
+        """Atomically return the value of a key, or store and return `default` if it is missing."""
+
+        def attempt(transaction: Transaction) -> Any:
+            keys = self.within(transaction)
+            if key in keys:
+                return keys[key]
+            keys.put(key, default, ttl=ttl)
+            return default
+
+        return self._store.transact(attempt, timeout=timeout)
+
+    @overload
+    def pop(self, key: str, *, timeout: float | None = None) -> V: ...
+    @overload
+    def pop(self, key: str, default: V, *, timeout: float | None = None) -> V: ...
+    @overload
+    def pop(self, key: str, default: Default, *, timeout: float | None = None) -> V | Default: ...
+    def pop(self, key: str, default: object = MISSING, *, timeout: float | None = None) -> object:
+        """Atomically delete a key and return its value, which no other caller then receives.
+
+        A value that cannot be decoded is not deleted.
+
+        Raises:
+            KeyError: The key does not exist, and there is no `default`.
+        """
+
+        def attempt(transaction: Transaction) -> object:
+            keys = self.within(transaction)
+            found = keys.get(key, MISSING)
+            if found is not MISSING:
+                keys.delete(key)
+            return found
+
+        return or_default(key, self._store.transact(attempt, timeout=timeout), default)
+
+    def popitem(self) -> tuple[str, V]:
+        """Atomically delete the first key, and return it with its value.
+
+        Raises:
+            KeyError: The view is empty.
+        """
+        while (key := self._first()) is not None:
+            with suppress(KeyError):  # Another client took it first.
+                return key, self.pop(key)
+        raise KeyError("popitem(): the view is empty")
+
+    def modify(
+        self,
+        key: str,
+        function: Callable[[V], V],
+        *,
+        default: V = MISSING,
+        ttl: WriteTtl = ...,
+        timeout: float | None = None,
+    ) -> V:
+        """Atomically replace the value of a key with `function(value)`, and return the new value.
+
+        Args:
+            key: The key to change.
+            function: Returns the new value. It runs again if another client writes the key first,
+                so it must have no side effects. If it raises an exception, nothing is written.
+            default: The value to pass to the function if the key does not exist.
+            ttl: The key's new TTL. By default, an existing key keeps its expiration time and a new
+                key gets the view's TTL.
+            timeout: The total time for all attempts, in seconds.
+
+        Raises:
+            KeyError: The key does not exist, and there is no `default`.
+            InvalidArgument: The function returned None for a value that was not None.
+        """
+
+        def attempt(transaction: Transaction) -> V:
+            keys = self.within(transaction)
+            old, new_ttl = before_modify(key, keys.get(key, MISSING), default, ttl)
+            new = function(old)
+            check_modified(key, old, new)
+            keys.put(key, new, ttl=new_ttl)
+            return new
+
+        return self._store.transact(attempt, timeout=timeout)
+
+    def within(self, transaction: Transaction) -> "TransactionView[V]":
+        """Return this view's keys as part of a transaction, inside a `Store.transact` function."""
+        return TransactionView(transaction, self._schema)
+
+    # Many keys
+
+    def get_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, V]:
+        """Read many keys concurrently, and return those that exist with their values."""
+        found = self._store.get_many(self._schema.keys(keys), timeout=timeout)
+        return self._schema.decode_all(found)
+
+    def put_many(
+        self, values: Mapping[str, V], *, ttl: WriteTtl = ..., timeout: float | None = None
+    ) -> None:
+        """Write many keys concurrently, but not atomically.
+
+        If any value cannot be encoded, nothing is written.
+        """
+        encoded = self._schema.encode_all(values)
+        self._store.put_many(encoded, ttl=self._schema.ttl(ttl), timeout=timeout)
+
+    def delete_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, bool]:
+        """Delete many keys concurrently, but not atomically, and return whether each existed."""
+        existed = self._store.delete_many(self._schema.keys(keys), timeout=timeout)
+        return {self._schema.name(stored): existed[stored] for stored in existed}
+
+    def update(
+        self,
+        other: "SupportsKeysAndGetItem[str, V] | Iterable[tuple[str, V]]" = (),
+        /,
+        **named: V,
+    ) -> None:
+        """Write the items of a mapping or an iterable of pairs, with the view's TTL.
+
+        The items are consumed and written in batches, so an error may leave some of them written.
+        """
+        items = chain(_pairs(other), named.items())
+        while batch := dict(islice(items, UPDATE_KEYS)):
+            self.put_many(batch)
+
+    def clear(self) -> None:
+        """Delete all keys of the view with `Store.delete_prefix`, which is not atomic."""
+        self._store.delete_prefix(self._schema.prefix_to_clear())
+
+    def __len__(self) -> int:
+        return self._store.count(self._schema.prefix)
+
+    def __bool__(self) -> bool:
+        return self._first() is not None
+
+    def __iter__(self) -> Iterator[str]:
+        return (self._schema.name(row.key) for row in self._store.list(self._schema.prefix))
+
+    def __reversed__(self) -> Iterator[str]:
+        rows = self._store.list(self._schema.prefix, reverse=True)
+        return (self._schema.name(row.key) for row in rows)
+
+    def items(self) -> ItemsView[str, V]:
+        """Return the keys with their values, which are fetched together, a page at a time."""
+        return _Items(self)
+
+    def values(self) -> ValuesView[V]:
+        """Return the values, which are fetched a page at a time."""
+        return _Values(self)
+
+    def scan(
+        self,
+        prefix: str = "",
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        timeout: float | None = None,
+    ) -> Iterator[tuple[str, V]]:
+        """Iterate over the keys in a range, with their values.
+
+        Args:
+            prefix: Include only the view's keys that start with this.
+            start: The lowest key to include.
+            end: Include only keys below this.
+            reverse: Whether to iterate in descending order.
+            limit: The maximum number of keys, or None for all.
+            timeout: The timeout for each page, in seconds.
+        """
+        schema = self._schema
+        rows = self._store.list(
+            schema.bound(prefix),
+            start=None if start is None else schema.bound(start),
+            end=None if end is None else schema.bound(end),
+            reverse=reverse,
+            limit=limit,
+            values=True,
+            timeout=timeout,
+        )
+        return map(schema.item, rows)
+
+    def _first(self) -> str | None:
+        row = next(self._store.list(self._schema.prefix, limit=1), None)
+        return None if row is None else self._schema.name(row.key)
+
+
+def _pairs(source: Any) -> Iterable[tuple[str, Any]]:
+    """Return the items of an argument of `update`. Another view is read a page at a time."""
+    if isinstance(source, Mapping):
+        return source.items()
+    pairs: Iterable[tuple[str, Any]] = dict(source).items() if hasattr(source, "keys") else source
+    return pairs
+
+
+class _Items(ItemsView[str, V]):
+    _mapping: View[V]
+
+    def __iter__(self) -> Iterator[tuple[str, V]]:
+        return self._mapping.scan()
+
+
+class _Values(ValuesView[V]):
+    _mapping: View[V]
+
+    def __iter__(self) -> Iterator[V]:
+        return (value for _, value in self._mapping.scan())
+
+    def __contains__(self, value: object) -> bool:
+        return any(found == value for found in self)
+
+
+class TransactionView(Generic[V]):
+    """The keys of a view inside a transaction, returned by `View.within`.
+
+    Reads reflect the transaction's own writes, which are buffered until the commit. As in the view,
+    `keys[key]` and `del keys[key]` raise `KeyError` if the key does not exist.
+    """
+
+    __iter__ = None
+
+    def __init__(self, transaction: Transaction, schema: Schema[V]) -> None:
+        self._transaction, self._schema = transaction, schema
+
+    def __getitem__(self, key: str) -> V:
+        value: V = or_default(key, self.get(key, MISSING), MISSING)
+        return value
+
+    def __setitem__(self, key: str, value: V) -> None:
+        self.put(key, value)
+
+    def __delitem__(self, key: str) -> None:
+        if key not in self:
+            raise KeyError(key)
+        self.delete(key)
+
+    def __contains__(self, key: str) -> bool:
+        return self._schema.key(key) in self._transaction
+
+    @overload
+    def get(self, key: str) -> V | None: ...
+    @overload
+    def get(self, key: str, default: Default) -> V | Default: ...
+    def get(self, key: str, default: object = None) -> object:
+        """Return the value of a key, or `default` if the key does not exist."""
+        stored = self._schema.key(key)
+        data = self._transaction[stored]
+        return default if data is None else self._schema.decode(stored, data)
+
+    def put(self, key: str, value: V, *, ttl: WriteTtl = ...) -> None:
+        """Set the value of a key when the transaction commits. `ttl` is as for `View.put`."""
+        stored = self._schema.key(key)
+        self._transaction.put(stored, self._schema.encode(stored, value), ttl=self._schema.ttl(ttl))
+
+    def delete(self, key: str) -> None:
+        """Delete a key, if it exists, when the transaction commits."""
+        del self._transaction[self._schema.key(key)]

@@ -1,0 +1,106 @@
+"""The `Codec` protocol and the built-in codecs.
+
+No built-in codec can execute code while decoding, so a view is safe to use on keys that other
+programs can write.
+"""
+
+import json
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, Protocol, TypeVar
+
+import msgpack
+
+from shardkv.errors import InvalidArgument
+from shardkv.util.text import quoted
+
+V = TypeVar("V")
+
+
+class Codec(Protocol[V]):
+    """Converts the values of a `View` to and from bytes.
+
+    Any object with these two functions is a codec, including modules such as `orjson`. A view
+    reports any exception that they raise as an `EncodeError` or a `DecodeError`.
+    """
+
+    def dumps(self, value: V, /) -> bytes | str:
+        """Return the stored form of a value. A string is stored as UTF-8."""
+        ...
+
+    def loads(self, data: bytes, /) -> V:
+        """Return the value that `data` represents."""
+        ...
+
+
+class _Json:
+    """Compact, standard JSON. NaN and infinity are rejected, because other parsers reject them."""
+
+    _encoder: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+
+    def dumps(self, value: Any) -> str:
+        return self._encoder.encode(value)
+
+    def loads(self, data: bytes) -> Any:
+        return json.loads(data)
+
+
+class _Msgpack:
+    """MessagePack, with timezone-aware datetimes as its timestamp type."""
+
+    def dumps(self, value: Any) -> bytes:
+        data: bytes = msgpack.packb(value, datetime=True)
+        return data
+
+    def loads(self, data: bytes) -> Any:
+        return msgpack.unpackb(data, timestamp=3, strict_map_key=False, object_pairs_hook=_dict_of)
+
+
+def _dict_of(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
+    """Build a decoded map. A key that was a tuple arrives as a list, which is not hashable."""
+    return {_hashable(key): value for key, value in pairs}
+
+
+def _hashable(key: object) -> object:
+    return tuple(map(_hashable, key)) if isinstance(key, list) else key
+
+
+class _Text:
+    def dumps(self, value: object) -> str:
+        if not isinstance(value, str):
+            raise TypeError(f"the text codec stores str, not {type(value).__name__}")
+        return value
+
+    def loads(self, data: bytes) -> str:
+        return data.decode()
+
+
+class _Bytes:
+    def dumps(self, value: object) -> bytes:
+        if not isinstance(value, bytes | bytearray | memoryview):
+            raise TypeError(f"the bytes codec stores bytes, not {type(value).__name__}")
+        return bytes(value)
+
+    def loads(self, data: bytes) -> bytes:
+        return data
+
+
+BUILT_IN: Final[Mapping[str, Codec[Any]]] = {
+    "json": _Json(),
+    "msgpack": _Msgpack(),
+    "text": _Text(),
+    "bytes": _Bytes(),
+}
+
+
+def codec_of(given: Any) -> Codec[Any]:
+    """Return the codec that a `codec` argument names or is, or raise `InvalidArgument`."""
+    if isinstance(given, str):
+        if given in BUILT_IN:
+            return BUILT_IN[given]
+    elif callable(getattr(given, "dumps", None)) and callable(getattr(given, "loads", None)):
+        codec: Codec[Any] = given
+        return codec
+    raise InvalidArgument(
+        f"codec must be {', '.join(map(repr, BUILT_IN))} or an object with dumps() and loads(), "
+        f"not {quoted(given if isinstance(given, str) else repr(given))}"
+    )

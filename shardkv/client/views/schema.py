@@ -1,0 +1,139 @@
+"""The mapping between a view's keys and values and the stored ones. This module performs no I/O."""
+
+from collections.abc import Iterable, Mapping
+from copy import deepcopy
+from datetime import timedelta
+from types import EllipsisType
+from typing import Any, Final, Generic, TypeAlias, TypeVar
+
+from shardkv.client.engine.arguments import collection_items, key_of, mapping, octets, ttl_ms
+from shardkv.client.views.codecs import Codec, codec_of
+from shardkv.codec_errors import DecodeError, EncodeError
+from shardkv.errors import InvalidArgument, ValueTooLong
+from shardkv.file_errors import IsAFile
+from shardkv.limits import VALUE_BYTES_MAX
+from shardkv.protocol.files import is_head
+from shardkv.protocol.lists import Listed
+from shardkv.types import KEEP, Keep
+from shardkv.util.text import quoted
+
+V = TypeVar("V")
+
+Ttl: TypeAlias = float | timedelta | Keep | None
+WriteTtl: TypeAlias = Ttl | EllipsisType
+"""The TTL of a write through a view. `...` selects the view's default, since None means no TTL."""
+
+MISSING: Final[Any] = object()
+"""Stands for a missing key or an omitted default, because None is a valid value."""
+
+
+class Schema(Generic[V]):
+    """The prefix, codec and default TTL of a view.
+
+    A view's keys are strings without the prefix. Bytes that are not valid UTF-8 appear as lone
+    surrogates, as in file names, so that every listed key can also be read and deleted.
+    """
+
+    def __init__(self, prefix: object, codec: object, ttl: Ttl) -> None:
+        self.prefix = octets(prefix, "prefix")
+        self._codec: Codec[V] = codec_of(codec)
+        name = getattr(codec, "__name__", type(codec).__name__)
+        self._codec_name = codec if isinstance(codec, str) else name
+        ttl_ms(ttl)  # Report an invalid TTL now rather than at the first write.
+        self._ttl = ttl
+
+    def __str__(self) -> str:
+        return f"{quoted(self.prefix)}, codec={self._codec_name}, ttl={self._ttl}"
+
+    def bound(self, key: object) -> bytes:
+        """Prepend the prefix to a key, or to a part of one that limits a listing."""
+        if not isinstance(key, str):
+            raise InvalidArgument(
+                f"the keys of a view must be str, not {type(key).__name__}; convert the key first"
+            )
+        try:
+            return self.prefix + key.encode(errors="surrogateescape")
+        except UnicodeEncodeError:
+            raise InvalidArgument(f"key {quoted(key)} is not valid Unicode") from None
+
+    def key(self, key: object) -> bytes:
+        """Return the stored key for a key of the view."""
+        return key_of(self.bound(key))
+
+    def keys(self, keys: Iterable[str]) -> list[bytes]:
+        return [self.key(key) for key in collection_items(keys)]
+
+    def name(self, stored: bytes) -> str:
+        """Return the view's key for a stored key."""
+        return stored[len(self.prefix) :].decode(errors="surrogateescape")
+
+    def prefix_to_clear(self) -> bytes:
+        if not self.prefix:
+            raise InvalidArgument(
+                "refusing to clear a view with an empty prefix, which contains every key in the "
+                'store; use delete_prefix("", all_keys=True) on the store if you mean that'
+            )
+        return self.prefix
+
+    def ttl(self, given: WriteTtl) -> Ttl:
+        return self._ttl if isinstance(given, EllipsisType) else given
+
+    def encode(self, stored: bytes, value: V) -> bytes:
+        try:
+            data = octets(self._codec.dumps(value), "the result of dumps()")
+            if len(data) > VALUE_BYTES_MAX:
+                raise ValueTooLong(len(data))
+        except Exception as error:
+            raise EncodeError(stored, error) from error
+        return data
+
+    def encode_all(self, values: Mapping[str, V]) -> dict[bytes, bytes]:
+        given = mapping(values, "values", "{key: value}")
+        return {(stored := self.key(key)): self.encode(stored, given[key]) for key in given}
+
+    def decode(self, stored: bytes, data: bytes) -> V:
+        try:
+            return self._codec.loads(data)
+        except Exception as error:
+            raise DecodeError(stored, error) from error
+
+    def decode_all(self, found: Mapping[bytes, bytes | None]) -> dict[str, V]:
+        """Decode the result of `get_many`, and omit the keys that do not exist."""
+        return {
+            self.name(stored): self.decode(stored, data)
+            for stored, data in found.items()
+            if data is not None
+        }
+
+    def item(self, row: Listed) -> tuple[str, V]:
+        """Decode an entry of a listing with values."""
+        assert row.value is not None, "the listing must include values"
+        if is_head(row.value):
+            raise IsAFile(row.key)
+        return self.name(row.key), self.decode(row.key, row.value)
+
+
+def or_default(key: str, found: Any, default: Any) -> Any:
+    """Return `found`, or else `default`. Raise `KeyError` if both are `MISSING`."""
+    if found is MISSING and default is MISSING:
+        raise KeyError(key)
+    return default if found is MISSING else found
+
+
+def before_modify(key: str, found: V, default: V, ttl: WriteTtl) -> tuple[V, WriteTtl]:
+    """Return the argument for the function of `modify`, and the TTL of the write that follows.
+
+    The default is copied, because the function may change it in place and then run again.
+    """
+    if found is MISSING:
+        return deepcopy(or_default(key, found, default)), ttl
+    return found, KEEP if isinstance(ttl, EllipsisType) else ttl
+
+
+def check_modified(key: str, old: object, new: object) -> None:
+    """Reject a function that forgot to return its result, which would replace a value with None."""
+    if new is None and old is not None:
+        raise InvalidArgument(
+            f"the function passed to modify() returned None for key {quoted(key)}; return the "
+            "new value, or use put() to store None"
+        )

@@ -1,0 +1,86 @@
+"""Tests for the types of views. `make lint` checks the types, and pytest checks the values."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, ItemsView, Iterator, MutableMapping, ValuesView
+from dataclasses import dataclass
+from typing import Any, TypedDict, assert_type
+
+import pytest
+
+import shardkv
+from shardkv import EncodeError, InvalidArgument, TransactionView, View, aio
+
+
+@dataclass
+class Point:
+    x: int
+
+
+class PointCodec:
+    def dumps(self, value: Point) -> str:
+        return str(value.x)
+
+    def loads(self, data: bytes) -> Point:
+        return Point(int(data))
+
+
+class User(TypedDict):
+    name: str
+
+
+def test_the_codec_determines_the_type_of_a_blocking_view() -> None:
+    with shardkv.open(":memory:", shards=1) as kv:
+        assert_type(kv.view("a/"), View[Any])
+        assert_type(kv.view("a/", "msgpack"), View[Any])
+        assert_type(kv.view("a/", json), View[Any])
+        assert_type(kv.view("a/", "text"), View[str])
+        assert_type(kv.view("a/", codec="bytes", ttl=5), View[bytes])
+        users: View[User] = kv.view("user/")
+        users["ada"] = {"name": "Ada"}
+        assert assert_type(users["ada"]["name"], str) == "Ada"
+
+        points = assert_type(kv.view("point/", PointCodec()), View[Point])
+        mapping: MutableMapping[str, Point] = points
+        mapping["a"] = Point(1)
+        assert assert_type(points["a"], Point) == Point(1)
+        assert assert_type(points.get("b"), Point | None) is None
+        assert assert_type(points.get("b", Point(2)), Point) == Point(2)
+        assert assert_type(points.get("b", 7), Point | int) == 7
+        assert assert_type(points.pop("b", None), Point | None) is None
+        assert assert_type(points.setdefault("a", Point(2)), Point) == Point(1)
+        assert assert_type(points.modify("a", lambda old: Point(old.x + 1)), Point) == Point(2)
+        assert assert_type(points.get_many(["a"]), dict[str, Point]) == {"a": Point(2)}
+        assert_type(points.items(), ItemsView[str, Point])
+        assert_type(points.values(), ValuesView[Point])
+        assert_type(points.scan(), Iterator[tuple[str, Point]])
+        kv.transact(lambda t: assert_type(points.within(t), TransactionView[Point]))
+        assert assert_type(kv.transact(lambda t: points.within(t)["a"]), Point) == Point(2)
+        assert assert_type(points.pop("a"), Point) == Point(2)
+
+        # In strict mode, mypy reports these comments if it does not find the errors.
+        with pytest.raises(EncodeError):
+            points["a"] = 1  # type: ignore[assignment]
+        with pytest.raises(EncodeError):
+            points.setdefault("a")  # type: ignore[call-arg,misc,unused-ignore]
+        with pytest.raises(InvalidArgument):
+            kv.view("a/", "pickle")  # type: ignore[call-overload]
+
+
+def test_the_codec_determines_the_type_of_an_asyncio_view() -> None:
+    async def main() -> None:
+        async with aio.open(":memory:", shards=1) as kv:
+            assert_type(kv.view("a/"), aio.View[Any])
+            assert_type(kv.view("a/", "text"), aio.View[str])
+            assert_type(kv.view("a/", "bytes"), aio.View[bytes])
+            points = assert_type(kv.view("point/", PointCodec()), aio.View[Point])
+            assert assert_type(await points.setdefault("a", Point(1)), Point) == Point(1)
+            assert assert_type(await points.get("a"), Point | None) == Point(1)
+            assert assert_type(await points.get("b", 7), Point | int) == 7
+            assert_type(await points.modify("a", lambda old: Point(old.x + 1)), Point)
+            assert_type(await points.get_many(["a"]), dict[str, Point])
+            items = assert_type(points.items(), AsyncIterator[tuple[str, Point]])
+            assert [item async for item in items] == [("a", Point(2))]
+            assert assert_type(await points.pop("a"), Point) == Point(2)
+
+    asyncio.run(main())
