@@ -16,6 +16,8 @@ SPECIAL_METHODS: Final = (
     *("__iter__", "__next__", "__aiter__", "__anext__"),
     *("__getitem__", "__setitem__", "__delitem__", "__contains__"),
 )
+_StubOnly: Final = tuple
+"""Stands in for the names in `_typeshed`, which do not exist at run time and may be generic."""
 
 
 def is_ours(value: object) -> bool:
@@ -78,7 +80,7 @@ def _namespace(module: str) -> dict[str, Any]:
         if isinstance(block, ast.If) and ast.unparse(block.test) == "TYPE_CHECKING":
             for statement in block.body:
                 if isinstance(statement, ast.ImportFrom) and statement.module == "_typeshed":
-                    namespace |= {alias.name: Any for alias in statement.names}
+                    namespace |= {alias.name: _StubOnly for alias in statement.names}
                 else:
                     exec(ast.unparse(statement), namespace)
     return namespace
