@@ -41,6 +41,7 @@ nav:
   - Comparison: comparison.md
   - Developer guide:
       - python.md
+      - views.md
       - data-model.md
       - transactions.md
       - ttl.md

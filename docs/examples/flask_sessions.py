@@ -69,7 +69,7 @@ class StoredSessions(SessionInterface):
 
     def _store(self, app: Flask, session: StoredSession) -> bool:
         """Save or renew the session. Return False if it has expired or been deleted meanwhile."""
-        ttl = app.permanent_session_lifetime.total_seconds()
+        ttl = app.permanent_session_lifetime
         if session.name and not session.modified:
             return self.kv.expire(self.prefix + session.name, ttl)
         checks = [Version(self.prefix + session.name)] if session.name else []

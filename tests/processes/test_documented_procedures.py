@@ -44,6 +44,7 @@ PAGES = (
     "monitoring.md",
     "security.md",
     "python.md",
+    "views.md",
     "data-model.md",
     "transactions.md",
     "ttl.md",
