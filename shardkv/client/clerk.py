@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
 
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardConfig, ShardId
-from shardkv.client.counting import count_keys
 from shardkv.client.engine.arguments import (
     check_session,
     collection_items,
@@ -1122,6 +1121,8 @@ class Clerk:
             TooStale: No replica is known to be fresh enough for the next step.
             Unavailable: The next step did not finish in time.
         """
+        from shardkv.client.counting import count_keys
+
         selection = select(prefix, start, end)
         session = check_session(session, self._cluster)
         way = self._lists.options(selection, False, consistency, max_age, session, timeout)

@@ -61,11 +61,10 @@ from shardkv.protocol.lists import (
     decode_list_reply,
     encode_list,
 )
-from shardkv.protocol.ranges import LIST_RANGE, Bounds, RangeFrame, encode_range
+from shardkv.protocol.ranges import LIST_RANGE, Bounds, Descending, RangeFrame, encode_range
 from shardkv.protocol.reads import UNKNOWN_AGE_MS, ReadFailureReason, Refusal
 from shardkv.routing import Routing, SlotRouting
 from shardkv.util.backoff import Backoff
-from shardkv.util.ordering import Descending
 
 HELD_BYTES_MAX: Final = 4 * MIB
 """Limit on the rows that a listing buffers, except that each group may return `FRAME_BYTES_MIN`."""

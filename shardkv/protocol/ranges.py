@@ -50,6 +50,15 @@ def prefix_end(prefix: bytes) -> bytes | None:
     return kept[:-1] + bytes([kept[-1] + 1]) if kept else None
 
 
+class Descending(bytes):
+    """A sort key for reverse merges. It inverts `<`, the only ordering that `heapq` uses."""
+
+    __slots__ = ()
+
+    def __lt__(self, other: bytes) -> bool:
+        return bytes.__gt__(self, other)
+
+
 class Bounds(NamedTuple):
     """The part of a prefix to read, and how to present it.
 

@@ -12,7 +12,7 @@ from raft.disk.range_heads import Range, heads
 from raft.ports import Reader
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, Listed, ListReply, ShardPage
-from shardkv.protocol.ranges import Bounds, CountReply, RangeFrame
+from shardkv.protocol.ranges import Bounds, CountReply, Descending, RangeFrame
 from shardkv.server.group import GroupServer
 from shardkv.server.reads import (
     SCAN_BYTES_MAX,
@@ -25,7 +25,6 @@ from shardkv.server.reads import (
 from shardkv.statemachine.rows import DATA_KEY_BYTES, decode_row, row_version
 from shardkv.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
 from shardkv.types import LOCKED, Answer, Version
-from shardkv.util.ordering import Descending
 
 COUNT_KEYS_MAX: Final = 4096
 """Maximum number of keys that one request counts."""

@@ -30,7 +30,17 @@ from shardkv.datadir import node_directory
 from shardkv.errors import CheckFailed, NotAllowed
 from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.process.node import Node
-from shardkv.protocol import admin, change_feed, hinted_handoff, kv, lists, locks, reads, usage
+from shardkv.protocol import (
+    admin,
+    change_feed,
+    hinted_handoff,
+    kv,
+    lists,
+    locks,
+    ranges,
+    reads,
+    usage,
+)
 from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Part, Prolong
@@ -81,6 +91,8 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         kv.KV_4: kv.encode_frame(gid, 0, [kv.GetWithTtl(key)]),
         reads.READ: reads.encode_read(read),
         lists.LIST: lists.encode_list(page),
+        ranges.LIST_RANGE: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds(key))),
+        ranges.COUNT: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds())),
         change_feed.CHANGE_FEED: change_feed.encode_feed_request(watch),
         usage.SCAN: admin.encode(
             usage.ScanRequest(gid, 0, usage.ScanOptions(key, b"/", 1, 9), ((0, b""),))
