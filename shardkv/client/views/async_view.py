@@ -154,7 +154,7 @@ class View(Generic[V]):
         """Atomically replace the value of a key with `function(value)`, and return the new value.
 
         The function may be a plain function or a coroutine function. The other arguments and the
-        errors are the same as for `shardkv.View.modify`.
+        errors are the same as in the blocking view.
         """
 
         async def attempt(transaction: Transaction) -> V:
@@ -229,7 +229,7 @@ class View(Generic[V]):
         limit: int | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[tuple[str, V]]:
-        """Iterate over the keys in a range, with their values. See `shardkv.View.scan`."""
+        """Iterate over the keys in a range, with their values, as the blocking view does."""
         schema = self._schema
         rows = self._clerk.list(
             schema.bound(prefix),

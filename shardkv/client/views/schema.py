@@ -23,7 +23,13 @@ Ttl: TypeAlias = float | timedelta | Keep | None
 WriteTtl: TypeAlias = Ttl | EllipsisType
 """The TTL of a write through a view. `...` selects the view's default, since None means no TTL."""
 
-MISSING: Final[Any] = object()
+
+class _Missing:
+    def __repr__(self) -> str:
+        return "<no default>"  # As shown in signatures.
+
+
+MISSING: Final[Any] = _Missing()
 """Stands for a missing key or an omitted default, because None is a valid value."""
 
 
