@@ -8,13 +8,11 @@ import errno
 import os
 import re
 import warnings
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple
+from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, TypeVar
 
-from shardkv.client.clerk import Clerk, for_each_key
 from shardkv.client.txn.ttl_client import NO_TTL
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.interchange import native
@@ -32,6 +30,11 @@ from shardkv.protocol.files import is_head
 from shardkv.protocol.lists import Listed
 from shardkv.util.output_files import is_stream, writing
 from shardkv.util.text import quoted, shown
+
+if TYPE_CHECKING:
+    from shardkv.client.clerk import Clerk
+
+T = TypeVar("T")
 
 BATCH_ROWS: Final = 512
 BATCH_BYTES: Final = 8 * MIB
@@ -61,7 +64,7 @@ class Importer:
         advance: Called with the number of rows in each batch that was written.
     """
 
-    def __init__(self, store: Clerk, advance: Callable[[int], None] = lambda _: None) -> None:
+    def __init__(self, store: "Clerk", advance: Callable[[int], None] = lambda _: None) -> None:
         self._store, self._advance = store, advance
         self._batch: Sequence[Record] = ()
         self.rows = self.size = 0
@@ -72,16 +75,13 @@ class Importer:
         while batch := await asyncio.to_thread(_next_batch, rest):
             self._batch = batch
             latest = {record.key: record for record in batch}
-            _, failure = await for_each_key(partial(self._put, latest), list(latest))
-            if failure is not None:
-                raise failure
+            await _all(
+                self._store.put(key, value, ttl=ttl) for _, key, value, ttl in latest.values()
+            )
             self._batch = ()
             self.rows += len(batch)
             self.size += sum(len(record.value) for record in batch)
             self._advance(len(batch))
-
-    async def _put(self, records: dict[bytes, Record], key: bytes) -> None:
-        await self._store.put(key, records[key].value, ttl=records[key].ttl)
 
     async def write_export(self, file: BinaryIO, prefix: bytes) -> None:
         """Write the rows and files of a validated export in the checksummed format."""
@@ -129,7 +129,7 @@ def _next_batch(records: Iterator[Record]) -> list[Record]:
     return batch
 
 
-async def with_ttls(store: Clerk, rows: AsyncIterator[Listed]) -> AsyncIterator[RowToExport]:
+async def with_ttls(store: "Clerk", rows: AsyncIterator[Listed]) -> AsyncIterator[RowToExport]:
     """Add the remaining TTL to listed rows, and drop the keys that have expired since.
 
     Every key's version is checked, because a key that expired after it was listed also has no TTL
@@ -148,11 +148,10 @@ async def with_ttls(store: Clerk, rows: AsyncIterator[Listed]) -> AsyncIterator[
         yield current
 
 
-async def _current_rows(store: Clerk, page: Sequence[Listed]) -> list[RowToExport]:
-    listed = {row.key: row for row in page}
-
-    async def current(key: bytes) -> RowToExport | None:
-        row, life = listed[key], await store.life(key)
+async def _current_rows(store: "Clerk", page: Sequence[Listed]) -> list[RowToExport]:
+    async def current(row: Listed) -> RowToExport | None:
+        key = row.key
+        life = await store.life(key)
         if life is not NO_TTL and life.version != row.version:  # Changed since it was listed.
             value, version = await store.row_of(key)
             life = await store.life(key)
@@ -161,14 +160,21 @@ async def _current_rows(store: Clerk, page: Sequence[Listed]) -> list[RowToExpor
             row = Listed(key, version, value)
         return RowToExport(row, None if life.left_ms is None else life.left_ms / 1000)
 
-    found, failure = await for_each_key(current, list(listed))
-    if failure is not None:
-        raise failure
-    return [row for row in found.values() if row is not None and row.ttl != 0]
+    return [row for row in await _all(map(current, page)) if row is not None and row.ttl != 0]
+
+
+async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:
+    """Run calls concurrently. The first error is raised only after all of them have finished."""
+    results: list[T] = []
+    for outcome in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+        results.append(outcome)
+    return results
 
 
 async def export_rows(
-    store: Clerk,
+    store: "Clerk",
     rows: AsyncIterator[Listed],
     place: str | Path,
     format: str,
@@ -215,7 +221,7 @@ def _check_absent(place: str | Path) -> None:
 
 
 async def export_file(
-    store: Clerk,
+    store: "Clerk",
     path: str | os.PathLike[str],
     prefix: bytes,
     format: str | None,
@@ -240,7 +246,7 @@ async def export_file(
 
 
 async def import_file(
-    store: Clerk, path: str | os.PathLike[str], prefix: bytes, options: ImportOptions
+    store: "Clerk", path: str | os.PathLike[str], prefix: bytes, options: ImportOptions
 ) -> ImportResult:
     """Implement `Clerk.import_file`."""
     name, importer = os.fspath(path), Importer(store)
