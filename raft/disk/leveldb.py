@@ -272,7 +272,7 @@ class LevelDB:
 
         Args:
             trust_log: Whether all writes were synced. If not, only the tables are used. The WAL
-                files are moved to a subdirectory and deleted at the next startup.
+                files are moved to a subdirectory until `space.discard_old_wal` or the next startup.
             written: The large-value files written by the database with the trusted WAL, which the
                 other database links instead of rewriting.
 

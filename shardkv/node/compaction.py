@@ -204,9 +204,8 @@ class Compactor:
         return Compacted(before, await self._measure(), incomplete)
 
     async def _discard_old_wal(self) -> None:
-        if self._old_wal:
-            for database in self.databases.values():
-                await database.space.discard_old_wal()
+        if self._old_wal:  # the log database sets aside only a torn WAL, which is kept as evidence
+            await self.databases[DATA_DATABASE].space.discard_old_wal()
             self._old_wal = False
 
     async def _survey(self, database: Database) -> Survey:
