@@ -270,10 +270,13 @@ class _Run:
             if result.deleted and self._progress is not None:
                 self._progress(self.deleted)
         except Exception as error:
-            if self._failure is None or isinstance(error, OutcomeUnknown):
-                self._failure = error
+            self._fail(error)
             return None
         return result.resume
+
+    def _fail(self, error: Exception) -> None:
+        if self._failure is None or isinstance(error, OutcomeUnknown):
+            self._failure = error
 
 
 async def delete_and_report(

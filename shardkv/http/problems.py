@@ -111,6 +111,7 @@ class Problem(Exception):
         self.status, self.name, self.headers = status, name, headers
         self.operation = operation
         self.check = check
+        self.deleted: int | None = None  # How many keys a failed delete of many keys removed.
         self.detail = detail[:DETAIL_CHARACTERS_MAX]
 
     def body(self) -> bytes:
@@ -125,6 +126,8 @@ class Problem(Exception):
             fields["operation"] = self.operation
         if self.check is not None:
             fields["check"] = self.check
+        if self.deleted is not None:
+            fields["deleted"] = self.deleted
         return json.dumps(fields).encode()
 
 
@@ -155,7 +158,7 @@ def problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
     """
     problem = _problem_of(error)
     if isinstance(error, ShardKVError):
-        problem.operation = error.operation
+        problem.operation, problem.deleted = error.operation, error.deleted
     return problem
 
 

@@ -1,0 +1,59 @@
+"""Tests that range deletes need write permission for the whole range, until they finish."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from shardkv.client import range_delete
+from shardkv.errors import NotAllowed
+from tests.support.http import World, with_world
+from tests.support.limited_users import Judged
+from tests.support.users import READER, TABLE, WRITER, bearer
+
+
+def test_the_native_protocol_denies_a_range_beyond_the_users_prefix(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        judged = Judged(world.cluster, world.fronts[0].logins.keeper)
+        writer, reader = judged.clerk(WRITER), judged.clerk(READER)
+        async with judged.closing:
+            await judged.ops.put_many(dict.fromkeys(("web", "web/a", "web/b", "x"), "v"))
+            for denied in (
+                lambda: reader.delete_prefix("web/"),
+                lambda: writer.delete_prefix("web"),
+                lambda: writer.delete_prefix("", all_keys=True),
+                lambda: writer.delete_range("web/a", "y"),
+            ):
+                with pytest.raises(NotAllowed, match="delete keys with prefix"):
+                    await denied()
+
+            assert await writer.delete_range("web/b", "web0") == 1
+            assert await writer.delete_prefix("web/") == 1
+            assert await judged.ops.count() == 2
+
+    with_world(tmp_path, story, table=TABLE)
+
+
+def test_an_http_delete_stops_when_its_user_is_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(range_delete, "FIRST_STEP_KEYS", 1)
+    monkeypatch.setattr(range_delete, "STEP_KEYS", 1)
+    monkeypatch.setattr(range_delete, "KEYS_PER_SECOND", 2)
+
+    async def story(world: World) -> None:
+        judged = Judged(world.cluster, world.fronts[0].logins.keeper)
+        async with judged.closing:
+            await judged.ops.put_many({f"web/{{t}}{number}": "v" for number in range(20)})
+            asking = asyncio.create_task(
+                world.http.ask("DELETE", "/kv?prefix=web/", b"", bearer(WRITER))
+            )
+            await asyncio.sleep(2.3)
+            judged.change(without=WRITER.name)
+            answer = await asking
+            await asyncio.sleep(20.0)
+
+            assert answer.status == 401
+            assert 0 < answer.json()["deleted"] == 20 - await judged.ops.count() < 20
+
+    with_world(tmp_path, story, table=TABLE)
