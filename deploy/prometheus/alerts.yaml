@@ -124,8 +124,10 @@ groups:
         annotations:
           summary: "the last successful backup is more than 26 hours old"
       - alert: ShardkvNoBackup
-        expr: max by (job) (shardkv_last_backup_timestamp_seconds) == 0
-        for: 26h
+        expr: |
+          max by (job) (shardkv_last_backup_timestamp_seconds) == 0
+          and max by (job) (shardkv_uptime_seconds) > 93600
+        for: 5m
         labels: {severity: warning}
         annotations:
           summary: "the cluster has never been backed up"

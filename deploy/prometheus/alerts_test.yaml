@@ -290,26 +290,37 @@ tests:
           - exp_labels: {severity: warning, instance: n1, why: node_full}
             exp_annotations: {summary: "n1 is rejecting operations: node_full"}
 
+  # Tests start at time 0, so a backup at -93300 becomes 26 hours old after five minutes.
   - name: an old backup fires one alert until the next backup, even if a node has a stale time
-    interval: 5m
+    interval: 1m
     input_series:
-      - {series: 'shardkv_last_backup_timestamp_seconds{job="a", instance="n1"}', values: "60x323 97200x12"}
-      - {series: 'shardkv_last_backup_timestamp_seconds{job="a", instance="n2"}', values: "60x336"}
-      - {series: 'shardkv_last_backup_timestamp_seconds{job="b", instance="n3"}', values: "0x336"}
+      - {series: 'shardkv_last_backup_timestamp_seconds{job="a", instance="n1"}', values: "-93300x12 780x3"}
+      - {series: 'shardkv_last_backup_timestamp_seconds{job="a", instance="n2"}', values: "-93300x16"}
+      - {series: 'shardkv_last_backup_timestamp_seconds{job="b", instance="n3"}', values: "-60x16"}
     alert_rule_test:
-      - {eval_time: 25h, alertname: ShardkvBackupOld, exp_alerts: []}
-      - {eval_time: 25h, alertname: ShardkvNoBackup, exp_alerts: []}
-      - eval_time: 26h30m
+      - {eval_time: 9m, alertname: ShardkvBackupOld, exp_alerts: []}
+      - eval_time: 12m
         alertname: ShardkvBackupOld
         exp_alerts:
           - exp_labels: {severity: warning, job: a}
             exp_annotations: {summary: "the last successful backup is more than 26 hours old"}
-      - eval_time: 26h30m
+      - {eval_time: 15m, alertname: ShardkvBackupOld, exp_alerts: []}
+
+  - name: a cluster without any backup fires an alert, unless it has just started
+    interval: 1m
+    input_series:
+      - {series: 'shardkv_last_backup_timestamp_seconds{job="old", instance="n1"}', values: "0x8"}
+      - {series: 'shardkv_uptime_seconds{job="old", instance="n1"}', values: "100000+60x8"}
+      - {series: 'shardkv_last_backup_timestamp_seconds{job="new", instance="n2"}', values: "0x8"}
+      - {series: 'shardkv_uptime_seconds{job="new", instance="n2"}', values: "0+60x8"}
+      - {series: 'shardkv_last_backup_timestamp_seconds{job="safe", instance="n3"}', values: "1x8"}
+      - {series: 'shardkv_uptime_seconds{job="safe", instance="n3"}', values: "100000+60x8"}
+    alert_rule_test:
+      - eval_time: 7m
         alertname: ShardkvNoBackup
         exp_alerts:
-          - exp_labels: {severity: warning, job: b}
+          - exp_labels: {severity: warning, job: old}
             exp_annotations: {summary: "the cluster has never been backed up"}
-      - {eval_time: 27h30m, alertname: ShardkvBackupOld, exp_alerts: []}
 
   - name: the HTTP error ratio counts server errors but not client errors
     interval: 1m

@@ -139,7 +139,7 @@ def test_who_has_no_right_sees_the_cluster_and_is_refused_all_else(cluster: Clus
     sees = ("status", "status --events", "top --once", "ctl query", "ctl plan", "ctl wait")
     operates = (
         *("ctl move 1 1", "ctl join 2=n1,n2,n3", "ctl transfer 1 n1", "ctl verify", "lock"),
-        *(f"backup {cluster.directory}/backup", "user list", "access who", "access off"),
+        *("user list", "access who", "access off"),
     )
     refusal = (
         "user watcher may not operate this cluster; "
@@ -151,6 +151,8 @@ def test_who_has_no_right_sees_the_cluster_and_is_refused_all_else(cluster: Clus
         assert seen.status == 0 and b"is not responding" not in seen.out, (line, seen)
     for line in operates:
         assert told(cluster.cli(*line.split(), **env)) == (1, refusal), line
+    backup = cluster.cli("backup", str(cluster.directory / "backup"), **env)
+    assert told(backup) == (1, refusal.replace("operate", "back up"))
     for line in (*sees, *operates, "get a", "put a b", "watch a", "files ls", "bench"):
         assert told(cluster.cli(*line.split())) == (1, ASKED), line
     assert cluster.cli("probe", "ready", "--http", f"127.0.0.1:{cluster.base_port + 2}").status == 0
