@@ -13,13 +13,14 @@ step in each shard is small and many run at once, so that deleting a few keys is
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import octets
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
+from shardkv.client.engine.range_step import StepPending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.listing import pinned_shard
 from shardkv.client.selection import select
@@ -32,11 +33,8 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import DeleteRange, Op
 from shardkv.protocol.kv import Result
-from shardkv.protocol.range_delete_codec import FORMAT, StepResult, decode_step
-from shardkv.routing import Routing
+from shardkv.protocol.range_delete_codec import FORMAT, StepResult
 from shardkv.transactions import Version
 from shardkv.types import Answer, Code, Delete
 
@@ -141,32 +139,6 @@ def _bound(value: object, what: str) -> bytes:
     return found
 
 
-class StepPending(Pending):
-    """One `DeleteRange` command. Its future resolves to a `StepResult`."""
-
-    __slots__ = ("held_up", "keys", "keys_max", "target")
-
-    def __init__(
-        self, future: "asyncio.Future[Any]", shard: ShardId, keys: KeyRange, keys_max: int
-    ) -> None:
-        super().__init__(future, keys.prefix, Op.DELETE)
-        self.target, self.keys, self.keys_max = shard, keys, keys_max
-        self.held_up = False  # Whether the group's feature level was too low for the last attempt.
-        self.size += len(keys.start) + len(keys.end or b"")
-
-    def place(self, routing: Routing) -> ShardId:
-        return self.target
-
-    def outcome(self, answer: Answer) -> StepResult:
-        return decode_step(answer.facts)
-
-    def wire(self) -> bytes:
-        session = self.session
-        assert session is not None, "a write must have a sequence number"
-        number = (self.shard, session.number, self.seq, session.floor)
-        return encode(DeleteRange(*number, *self.keys, self.keys_max))
-
-
 class RangeDeletes(Operations):
     """The request engine for range deletes.
 
@@ -261,8 +233,8 @@ class _Run:
         """Run one step. Return the start of the next, or None at the end or after any failure."""
         if self._failure is not None:
             return None
-        keys = self._keys._replace(start=start)
-        pending = StepPending(self._loop.create_future(), shard, keys, keys_max)
+        prefix, _, end = self._keys
+        pending = StepPending(self._loop.create_future(), shard, prefix, start, end, keys_max)
         pending.marks = self._marks
         try:
             result: StepResult = await self._engine.run(pending, self._timeout)

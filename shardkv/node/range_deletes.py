@@ -1,6 +1,7 @@
 """Range deletes that a node runs for an HTTP or typed gRPC caller."""
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
 from shardkv.client.range_delete import KeyRange
@@ -31,13 +32,17 @@ class RunningDelete:
     def __init__(self, store: Store, keys: KeyRange, timeout: float | None) -> None:
         self.deleted = 0
         self._task = asyncio.create_task(keys.delete_in(store, self._note, timeout))
+        self._ended = asyncio.Event()
+        self._task.add_done_callback(lambda _: self._ended.set())
 
     async def wait(self) -> bool:
         """Wait for up to `REPORT_SECONDS`. Return whether the delete is done; raise its error."""
-        done, _ = await asyncio.wait([self._task], timeout=REPORT_SECONDS)
-        if done:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REPORT_SECONDS):
+                await self._ended.wait()
+        if self._task.done():
             self._task.result()
-        return bool(done)
+        return self._task.done()
 
     def stop(self) -> None:
         """Start no more steps. Those in flight may still be applied."""
