@@ -677,7 +677,7 @@ class Clerk:
     ) -> int:
         """Delete every key that starts with `prefix`. This is not atomic.
 
-        The servers delete the keys in small steps, at up to 25,000 keys per second, so other
+        The servers delete the keys in small steps, at up to 20,000 keys per second, so other
         clients can see some keys gone and others still present. Every key that was written before
         the call is deleted. A key that is written during the call may remain. Files are deleted
         like other keys, but locks are left alone.

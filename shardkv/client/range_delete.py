@@ -5,7 +5,7 @@ transferred except one cursor per step. The client sends each shard one step at 
 deduplication of an ordinary write, and adds up the results. A cursor only advances, so the delete
 ends even if other clients keep writing behind it.
 
-**Pacing.** A step blocks each replica's event loop for about a millisecond, so other clients are
+**Pacing.** A step blocks each replica's event loop for a millisecond or two, so other clients are
 affected by how closely steps follow each other. Full steps are limited to `STEPS_AT_ONCE` and to
 `KEYS_PER_SECOND`, and slow down with the cluster because each waits for an earlier one. The first
 step in each shard is small and many run at once, so that deleting a few keys is quick.
@@ -45,7 +45,7 @@ FIRST_STEP_KEYS: Final = 16
 SHARDS_AT_ONCE: Final = 16
 STEP_KEYS: Final = 256
 STEPS_AT_ONCE: Final = 2
-KEYS_PER_SECOND: Final = 25_000
+KEYS_PER_SECOND: Final = 20_000
 _NOT_ENABLED: Final = (
     f"range deletes need feature level {FORMAT}; upgrade every node to version 0.4.0 or later"
 )
@@ -223,10 +223,11 @@ class _Run:
             resume = await self._step(shard, self._keys.start, FIRST_STEP_KEYS)
             while resume is not None:
                 async with self._turns:
-                    now = self._loop.time()
-                    begins = max(now, self._next_start)
-                    self._next_start = begins + STEP_KEYS / KEYS_PER_SECOND
-                    await asyncio.sleep(begins - now)
+                    now, interval = self._loop.time(), STEP_KEYS / KEYS_PER_SECOND
+                    # A delay of up to one interval is made up for, so that jitter costs no time.
+                    begins = max(now - interval, self._next_start)
+                    self._next_start = begins + interval
+                    await asyncio.sleep(max(0.0, begins - now))
                     resume = await self._step(shard, resume, STEP_KEYS)
 
     async def _step(self, shard: ShardId, start: bytes, keys_max: int) -> bytes | None:

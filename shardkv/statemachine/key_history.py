@@ -71,6 +71,10 @@ class KeyHistory:
             raise RowDamaged(key, row)
         self._tracked = tuple(self._since)
 
+    @property
+    def tracks_any(self) -> bool:
+        return bool(self._tracked)
+
     def tracks(self, key: bytes) -> bool:
         return key.startswith(self._tracked)
 

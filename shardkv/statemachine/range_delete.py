@@ -65,16 +65,20 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows) -> StepResult
                 resume, is_blocked = key, True
                 break
             doomed.append(key)
-            highest = max(highest, row_version(row_key, row))
+            version = row_version(row_key, row)
+            if version > highest:
+                highest = version
         examined += 1
         bytes_left -= len(row)
     if is_blocked and not examined:
         return None
 
     held.delete(highest, rows)
+    is_tracking = held.history.tracks_any
     for key in doomed:
         rows.delete(base + key)
-        held.record_delete(key, rows)
+        if is_tracking:
+            held.record_delete(key, rows)
     return StepResult(len(doomed), resume)
 
 
