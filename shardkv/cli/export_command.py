@@ -46,7 +46,6 @@ from shardkv.util.text import shown
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
-    from shardkv.protocol.lists import Listed
 
 
 NAME: Final = "keys.jsonl"
@@ -321,7 +320,7 @@ async def _export_plain(
 
     started = time.monotonic()
     async with request.store() as store:
-        rows = store.list(prefix, values=True, **how)
+        rows = store.list_for_export(prefix, **how)
         with _progress_line() as show:
             result = await export_rows(store, rows, to, kind, keep_ttl=keep_ttl, advance=show)
     return result, time.monotonic() - started
@@ -336,7 +335,8 @@ async def _export(
     started, left_out = time.monotonic(), 0
     async with request.store() as store:
         with ExportWriter(to, prefix, keep_ttl=keep_ttl) as writer, _progress_line() as show:
-            rows = with_siblings(request, store, prefix, True, how)
+            listing = store.list_for_export(prefix, **how)
+            rows = with_siblings(request, store, prefix, True, how, listing)
             async for row, ttl in with_ttls(store, rows):
                 if ttl is not None and (not keep_ttl or is_head(row.value)):
                     left_out += 1

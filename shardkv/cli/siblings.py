@@ -37,10 +37,19 @@ async def unlisted_siblings(
 
 
 async def with_siblings(
-    request: Request, store: "Clerk", prefix: bytes, values: bool, how: ReadOptions
+    request: Request,
+    store: "Clerk",
+    prefix: bytes,
+    values: bool,
+    how: ReadOptions,
+    listing: AsyncIterator[Listed] | None = None,
 ) -> AsyncIterator[Listed]:
-    """Yield the keys with this prefix and then their siblings, or warn that those are missing."""
-    async for row in store.list(prefix, values=values, **how):
+    """Yield the keys with this prefix and then their siblings, or warn that those are missing.
+
+    Args:
+        listing: The keys with this prefix. Defaults to a plain listing.
+    """
+    async for row in listing or store.list(prefix, values=values, **how):
         yield row
     try:
         async for row in unlisted_siblings(store, prefix, values, how):

@@ -1090,6 +1090,19 @@ class Clerk:
             timeout=timeout,
         )
 
+    def list_for_export(
+        self,
+        prefix: bytes,
+        *,
+        consistency: Consistency | str = Consistency.LINEARIZABLE,
+        max_age: float | None = None,
+    ) -> AsyncIterator[Listed]:
+        """Like `list` with values, but yield a `PermanentRow` for a key known to have no TTL."""
+        from shardkv.client.export_listing import list_for_export
+
+        way = self._lists.options(select(prefix), True, consistency, max_age, None, None)
+        return list_for_export(self._lists, way)
+
     async def count(
         self,
         prefix: bytes | str = b"",

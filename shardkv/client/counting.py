@@ -33,7 +33,7 @@ class _StepFetcher(PageFetcher):
             cursors = {shard: after for run in runs for shard, after in run.open.items()}
         return self._total
 
-    def _decode(self, body: bytes, shards: int) -> ListReply:
+    def _decode(self, method: str, body: bytes, shards: int) -> ListReply:
         reply = decode_count_reply(body)
         if self._is_usable(reply.page, shards):  # The cursors advance in exactly this case.
             self._total += reply.keys

@@ -26,6 +26,7 @@ from shardkv.interchange.rows import (
 from shardkv.interchange.source import Source, rereadable
 from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, check_format
 from shardkv.limits import KEY_BYTES_MAX, MIB
+from shardkv.protocol.export_pages import PermanentRow
 from shardkv.protocol.files import is_head
 from shardkv.protocol.lists import Listed
 from shardkv.util.output_files import is_stream, writing
@@ -132,8 +133,8 @@ def _next_batch(records: Iterator[Record]) -> list[Record]:
 async def with_ttls(store: "Clerk", rows: AsyncIterator[Listed]) -> AsyncIterator[RowToExport]:
     """Add the remaining TTL to listed rows, and drop the keys that have expired since.
 
-    Every key's version is checked, because a key that expired after it was listed also has no TTL
-    and would otherwise be exported as permanent.
+    A `PermanentRow` needs no request. The version of any other row is checked, because a key that
+    expired after it was listed also has no TTL and would otherwise be exported as permanent.
     """
     page: list[Listed] = []
     size = 0
@@ -160,7 +161,11 @@ async def _current_rows(store: "Clerk", page: Sequence[Listed]) -> list[RowToExp
             row = Listed(key, version, value)
         return RowToExport(row, None if life.left_ms is None else life.left_ms / 1000)
 
-    return [row for row in await _all(map(current, page)) if row is not None and row.ttl != 0]
+    checked = iter(await _all(current(row) for row in page if not isinstance(row, PermanentRow)))
+    rows = [
+        RowToExport(row, None) if isinstance(row, PermanentRow) else next(checked) for row in page
+    ]
+    return [row for row in rows if row is not None and row.ttl != 0]
 
 
 async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:
@@ -237,7 +242,7 @@ async def export_file(
             f"cannot tell the format from the name {quoted(place.name)}; use the extension .csv, "
             ".jsonl or .json, or pass format="
         )
-    rows = store.list(prefix, values=True)
+    rows = store.list_for_export(prefix)
     try:
         return await export_rows(store, rows, place, format, keep_ttl=keep_ttl, overwrite=overwrite)
     except InvalidArgument as error:

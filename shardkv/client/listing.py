@@ -231,7 +231,7 @@ class PageFetcher:
             body = await self._network.transport.call(
                 to, method, request, timeout=min(CALL_SECONDS, left / 2)
             )
-            reply = self._decode(body, len(cursors))
+            reply = self._decode(method, body, len(cursors))
         except (RpcError, BadFrame) as error:
             if isinstance(error, Refused) and error.code == "INVALID_ARGUMENT":
                 raise InvalidArgument(error.message) from None
@@ -240,7 +240,7 @@ class PageFetcher:
                     raise denied from None
                 self._silent.pop(gid, None)
                 if error.code == "UNIMPLEMENTED" and method != LIST:
-                    return self._member_failed(gid, to, _TOO_OLD, members)
+                    return self._unsupported(gid, to, members)
             else:
                 self._room = max(FRAME_BYTES_MIN, bytes_max // 2)
                 silent = self._silent[gid] = self._silent.get(gid, 0) + 1
@@ -259,9 +259,15 @@ class PageFetcher:
             return LIST, encode_list(frame)
         return self.range_method, encode_range(RangeFrame(frame, self.bounds))
 
-    def _decode(self, body: bytes, shards: int) -> ListReply:
+    def _decode(self, method: str, body: bytes, shards: int) -> ListReply:
         """Decode the response to a request about `shards` shards."""
         return decode_list_reply(body)
+
+    def _unsupported(
+        self, gid: GroupId, to: Address, members: Sequence[Address]
+    ) -> tuple["SortedRun", RetryAction]:
+        """Handle a member that is too old to have the requested method."""
+        return self._member_failed(gid, to, _TOO_OLD, members)
 
     @staticmethod
     def _is_usable(reply: ListReply, shards: int) -> bool:

@@ -188,7 +188,8 @@ def _part(fields: Any) -> ShardPage | Answer | Refusal:
     return refusal_of(fields)
 
 
-def _more_follow_some(reply: ListReply) -> None:
+def check_progress(reply: ListReply) -> None:
+    """Reject a page after which the client would send the same request again."""
     if not reply.rows and any(isinstance(part, ShardPage) and part.more for part in reply.parts):
         raise BadFrame("an empty page must not report that more rows follow")
 
@@ -202,4 +203,4 @@ REPLY_FIELDS: Final[tuple[Callable[[Any], Any], ...]] = (
     status_of, whole("config number"), whole("index"), _parts,
     each("rows", listed, 0, PAGE_ROWS_MAX),
 )  # fmt: skip
-decode_list_reply: Final = message(ListReply, *REPLY_FIELDS, rule=_more_follow_some)
+decode_list_reply: Final = message(ListReply, *REPLY_FIELDS, rule=check_progress)

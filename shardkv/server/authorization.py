@@ -56,6 +56,7 @@ from shardkv.protocol.commands import (
     OpenSessionFor,
     Prepare,
 )
+from shardkv.protocol.export_pages import LIST_EXPORT
 from shardkv.protocol.files import is_chunk_key
 from shardkv.protocol.hinted_handoff import KEEP, KEEP_2, HintedOp, decode_question
 from shardkv.protocol.kv import (
@@ -356,7 +357,7 @@ def filter_reply(asker: RestrictedCaller, method: str, body: bytes, answer: byte
 
 def _expect_question(reach: KeyPermissions, method: str, body: bytes) -> None:
     """Raise `NotAllowed` unless the user may access the prefix or key that a request names."""
-    if method == LIST:
+    if method in (LIST, LIST_EXPORT):
         require_permission(reach, needs.LIST, _decoded(decode_list, body).prefix)
     elif method in (LIST_RANGE, COUNT):
         require_permission(reach, needs.LIST, _decoded(decode_range, body).page.prefix)

@@ -6,11 +6,13 @@ from typing import TypeVar
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from shardctrler.types import ConfigNumber, View
+from shardkv.protocol.export_pages import LIST_EXPORT, encode_export_page
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import LIST, ListFrame, ListReply, decode_list, encode_list_reply
 from shardkv.protocol.ranges import COUNT, LIST_RANGE, CountReply, decode_range, encode_count_reply
 from shardkv.protocol.reads import READ, ReadFrame, ReadReply, decode_read, encode_read_reply
 from shardkv.protocol.views import PAGE, VIEW, Page, decode_page_request, encode_last, encode_page
+from shardkv.server.export_pages import answer_export
 from shardkv.server.group import GroupServer
 from shardkv.server.invalid_operations import answer_valid_part
 from shardkv.server.ranges import answer_count, answer_range
@@ -44,6 +46,7 @@ class ReadService:
         transport.serve(READ, self.read)
         transport.serve(LIST, self.list_)
         transport.serve(LIST_RANGE, self.list_range)
+        transport.serve(LIST_EXPORT, self.list_export)
         transport.serve(COUNT, self.count)
 
     async def view(self, _: bytes) -> bytes:
@@ -103,6 +106,13 @@ class ReadService:
             return encode_list_reply(await answer_range(server, frame))
 
         return await self._scan(frame.page, answer, encode_list_reply)
+
+    async def list_export(self, body: bytes) -> bytes:
+        """Serve a request for a page of keys that says which of them have a TTL."""
+        frame = _decoded(decode_list, body)
+        return await self._scan(
+            frame, lambda server: answer_export(server, frame), encode_export_page
+        )
 
     async def count(self, body: bytes) -> bytes:
         """Serve one step of a count."""

@@ -67,6 +67,7 @@ kv.2                 KEYS     DEFERRED
 kv.3                 KEYS     DEFERRED
 kv.4                 KEYS     DEFERRED
 list                 KEYS     DEFERRED
+list.export          KEYS     DEFERRED
 list.range           KEYS     DEFERRED
 news                 KEYS     DEFERRED
 queue                KEYS     DEFERRED

@@ -10,6 +10,7 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardkv import aio
 from shardkv.client.import_export import with_ttls
+from shardkv.protocol.export_pages import LIST_EXPORT, PermanentRow
 from shardkv.protocol.kv import KV_3
 from shardkv.protocol.lists import Listed
 from simulator.cluster import SimCluster
@@ -22,7 +23,7 @@ def test_keys_with_a_ttl_are_told_from_the_others() -> None:
             await kv.put_many({f"{number:04}": "v" for number in range(1200)})
             for number in range(7, 1200, 100):
                 await kv.expire(f"{number:04}", 60)
-            rows = [row async for row in with_ttls(kv, kv.list("", values=True))]
+            rows = [row async for row in with_ttls(kv, kv.list_for_export(b""))]
             found = [row.key for row, ttl in rows if ttl is not None]
             assert found == [b"%04d" % number for number in range(7, 1200, 100)]
             assert len(rows) == 1200
@@ -37,13 +38,51 @@ def test_a_key_that_changes_after_it_was_listed_is_not_exported_as_permanent() -
             await kv.put("rewritten", "old", ttl=60)
 
             async def listed() -> AsyncIterator[Listed]:
-                async for row in kv.list("", values=True):
+                async for row in kv.list_for_export(b""):
                     yield row
                 await kv.delete("gone")
                 await kv.put("rewritten", "new")
 
             rows = [(row.key, row.value, ttl) async for row, ttl in with_ttls(kv, listed())]
             assert rows == [(b"rewritten", b"new", None)]
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("old_nodes", [False, True])
+def test_the_listing_marks_permanent_keys_if_the_nodes_support_it(old_nodes: bool) -> None:
+    async def main() -> None:
+        cluster = SimCluster(Chance("marks"), nodes=3, groups=2, nshards=4)
+        await cluster.start()
+        clerk, admin = cluster.client()
+        await admin.join([cluster.joining(gid) for gid in cluster.gids])
+        for node in cluster.nodes.values() if old_nodes else ():
+            assert node.transport is not None
+            del node.transport._handlers[LIST_EXPORT]
+        await clerk.put("plain", "v")
+        await clerk.put_many(dict.fromkeys(["expiring", "overwritten", "persisted"], "v"), ttl=60)
+        await clerk.put("overwritten", "v")
+        await clerk.persist("persisted")
+        permanent = [b"overwritten", b"persisted", b"plain"]
+
+        rows = [row async for row in clerk.list_for_export(b"")]
+        marked = [row.key for row in rows if isinstance(row, PermanentRow)]
+        assert marked == ([] if old_nodes else permanent)
+        exported = [each async for each in with_ttls(clerk, clerk.list_for_export(b""))]
+        assert [row for row, _ in exported] == rows
+        assert [row.key for row, ttl in exported if ttl is None] == permanent
+
+    run(main(), seed="marks")
+
+
+def test_permanent_keys_are_exported_without_a_request_each(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def main() -> None:
+        async with aio.open(":memory:") as kv:
+            await kv.put_many({"a": "1", "b": "2"})
+            monkeypatch.delattr(type(kv), "life")
+            assert len([row async for row in with_ttls(kv, kv.list_for_export(b""))]) == 2
 
     asyncio.run(main())
 
@@ -59,12 +98,12 @@ def test_a_cluster_that_is_too_old_has_no_such_keys() -> None:
 
         for node in cluster.nodes.values():
             assert node.transport is not None
-            del node.transport._handlers[KV_3]
+            del node.transport._handlers[KV_3], node.transport._handlers[LIST_EXPORT]
         keys = [b"%d" % number for number in range(20)]
         for key in keys:
             await clerk.put(key, "v")
 
-        rows = with_ttls(clerk, clerk.list("", values=True))
+        rows = with_ttls(clerk, clerk.list_for_export(b""))
         assert {row.key: ttl async for row, ttl in rows} == dict.fromkeys(keys)
         assert await clerk.remaining(b"1") is None
 

@@ -37,7 +37,7 @@ NOT_OFFERED = {
     *("engine", "engine_for", "remember", "watches_reads"),  # for `CallingThread`
     *("compact", "compacts_with"),  # for an embedded store
     # These use the caller's file system.
-    *("import_file", "export_file"),
+    *("import_file", "export_file", "list_for_export"),
     # The node's own.
     *("aclose", "close", "closes_with", "check_cluster"),
 }

@@ -33,6 +33,7 @@ from shardkv.process.node import Node
 from shardkv.protocol import (
     admin,
     change_feed,
+    export_pages,
     hinted_handoff,
     kv,
     lists,
@@ -92,6 +93,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         reads.READ: reads.encode_read(read),
         lists.LIST: lists.encode_list(page),
         ranges.LIST_RANGE: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds(key))),
+        export_pages.LIST_EXPORT: lists.encode_list(page),
         ranges.COUNT: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds())),
         change_feed.CHANGE_FEED: change_feed.encode_feed_request(watch),
         usage.SCAN: admin.encode(

@@ -1,0 +1,36 @@
+"""A listing that marks the keys without a TTL, for exports (`protocol/export_pages.py`)."""
+
+from collections.abc import AsyncIterator, Sequence
+
+from labrpc.transport import Address
+from raft.types import GroupId
+from shardkv.client.engine.redirects import RetryAction
+from shardkv.client.listing import NO_RUN, ListOptions, Lists, PageFetcher, SortedRun, visible
+from shardkv.protocol.export_pages import LIST_EXPORT, decode_export_page
+from shardkv.protocol.lists import LIST, Listed, ListFrame, ListReply, encode_list
+
+
+class _ExportFetcher(PageFetcher):
+    """Fetches pages with `list.export`, or with `list` once a node has proved too old for it."""
+
+    _method = LIST_EXPORT
+
+    def _encode(self, frame: ListFrame) -> tuple[str, bytes]:
+        return self._method, encode_list(frame)
+
+    def _decode(self, method: str, body: bytes, shards: int) -> ListReply:
+        return super()._decode(method, body, shards) if method == LIST else decode_export_page(body)
+
+    def _unsupported(
+        self, gid: GroupId, to: Address, members: Sequence[Address]
+    ) -> tuple[SortedRun, RetryAction]:
+        self._method = LIST
+        return NO_RUN, RetryAction.GO
+
+
+async def list_for_export(lists: Lists, way: ListOptions) -> AsyncIterator[Listed]:
+    """See `Clerk.list_for_export`."""
+    pages = _ExportFetcher(lists.network, way)
+    async for rows in visible(pages, await lists.shards_of(pages, way.prefix), way.prefix):
+        for row in rows:
+            yield row

@@ -1,0 +1,51 @@
+"""Messages of the `list.export` RPC, which is `list` (`lists.py`) plus which keys have a TTL.
+
+========  ==========================================================================
+request   the request of `list`
+response  [the fields of a `list` response, ..., [position of a row with a TTL, ...]]
+========  ==========================================================================
+
+The replica reads the rows and their TTL entries in one event loop iteration. A row that the
+response does not name therefore had no TTL at the listed version. A separate query cannot show that
+without checking the version of every key, because a key that has just expired has no TTL either.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from shardkv.limits import PAGE_ROWS_MAX
+from shardkv.protocol.fields import each, whole
+from shardkv.protocol.kv import message, pack
+from shardkv.protocol.lists import (
+    REPLY_FIELDS,
+    Listed,
+    ListReply,
+    check_progress,
+    reply_fields,
+)
+
+LIST_EXPORT: Final = "list.export"
+
+
+class PermanentRow(Listed):
+    """A listed key that is known to have had no TTL. Any other `Listed` may have one."""
+
+    __slots__ = ()
+
+
+def encode_export_page(page: ListReply, with_ttl: Sequence[int] = ()) -> bytes:
+    return pack((*reply_fields(page), with_ttl))
+
+
+def _export_page(*fields: Any) -> ListReply:
+    page, with_ttl = ListReply(*fields[:-1]), set(fields[-1])
+    rows = [row if at in with_ttl else PermanentRow(*row) for at, row in enumerate(page.rows)]
+    return page._replace(rows=tuple(rows))
+
+
+decode_export_page: Final = message(
+    _export_page,
+    *REPLY_FIELDS,
+    each("rows with a TTL", whole("position"), 0, PAGE_ROWS_MAX),
+    rule=check_progress,
+)

@@ -1,0 +1,22 @@
+"""Pages for exports, which say which of their keys have a TTL (`protocol/export_pages.py`)."""
+
+from shardkv.protocol.export_pages import encode_export_page
+from shardkv.protocol.lists import Listed, ListFrame
+from shardkv.server.group import GroupServer
+from shardkv.server.reads import answer_list
+from shardkv.statemachine.ttl import NEVER
+
+
+async def answer_export(server: GroupServer, frame: ListFrame) -> bytes:
+    """Return an encoded page. No `await` may separate reading its rows from reading their TTLs."""
+    page = await answer_list(server, frame)
+    with_ttl = [at for at, row in enumerate(page.rows) if _may_have_ttl(server, row)]
+    return encode_export_page(page, with_ttl)
+
+
+def _may_have_ttl(server: GroupServer, row: Listed) -> bool:
+    ttls = server.machine.lifetimes(server.routing(row.key))
+    if ttls is None:  # The client asks the shard's owner.
+        return True
+    reader = server.replica.store.reader
+    return ttls.first != NEVER and ttls.of(reader, row.key, row.version) is not None
