@@ -36,8 +36,8 @@ _FILES: Final = ("open", "stat", "list", "delete")
 _FILE_READER: Final = ("info", "size", "read", "seek", "tell", "close")
 
 MEMBERS: Final[Mapping[str, tuple[str, ...]]] = {
-    "shardkv.Store": (*_STORE, "close"),
-    "shardkv.aio.Store": (*_STORE, "aclose"),
+    "shardkv.Store": (*_STORE, "compact", "close"),
+    "shardkv.aio.Store": (*_STORE, "compact", "aclose"),
     "shardkv.aio.Opening": (),
     "shardkv.Transaction": ("get", "put"),
     "shardkv.aio.Transaction": ("get", "put"),

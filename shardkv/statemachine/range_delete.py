@@ -32,7 +32,7 @@ from shardkv.statemachine.shard import HeldShard
 BYTES_PER_KEY: Final = 4 * KIB
 """A step ends once it has read this many bytes for each key that it may examine."""
 _CLAIM: Final = re.compile(rb"[^{]*\{[^}]+\}.*/lock/[0-9a-f]{32}", re.DOTALL)
-"""The key with which a client holds or waits for a lock (`client/recipes/lock_queue.py`)."""
+"""The key of a lock's holder or waiter (`shardkv/client/recipes/lock_queue.py`)."""
 _OPENING: Final = ord("{")
 _AFTER_HIDDEN: Final = after_prefix(HIDDEN)
 

@@ -430,7 +430,7 @@ def test_a_prefix_with_a_whole_tag_asks_one_shard_alone() -> None:
         clerk = world.clerk
         await asyncio.gather(*[clerk.put(b"{tag}%d" % number, b"") for number in range(5)])
         asked: list[int] = []
-        transport = clerk._lists._network.transport
+        transport = clerk._lists.network.transport
         call = transport.call
 
         async def counted(to: Any, method: str, body: bytes, *, timeout: float) -> bytes:

@@ -20,8 +20,9 @@ from shardkv.admin.cluster_init import (
 )
 from shardkv.datadir import cluster_file, node_directory, node_secret
 from shardkv.settings.table import ConfigError
+from tests.support.ports import free_base_port
 
-PORT = 21000
+PORT = free_base_port(3)
 
 
 def files(directory: Path) -> dict[str, bytes]:
