@@ -66,7 +66,7 @@ class JsonReader:
                     yield self._record(scanner)
             elif self._is_lines:
                 while scanner.peek():
-                    yield self._record(scanner)
+                    yield self._line_record(scanner)
             elif self._options.selects_fields:
                 raise MalformedFile(
                     "fields can be selected only in JSON Lines or an array of records, but this "
@@ -77,6 +77,16 @@ class JsonReader:
                     yield Record(line, utf8(name.text, line), utf8(value.text, line))
             if scanner.peek():
                 raise MalformedFile("unexpected text after the end of the JSON", scanner.line)
+
+    def _line_record(self, scanner: Scanner) -> Record:
+        """Consume a JSON Lines record. A truncated one is detected only on the following line."""
+        start = scanner.line
+        try:
+            return self._record(scanner)
+        except MalformedFile as error:
+            if error.line == start:
+                raise
+            raise MalformedFile(f"the record is invalid or incomplete ({error})", start) from None
 
     def _record(self, scanner: Scanner) -> Record:
         options, line = self._options, scanner.line

@@ -168,6 +168,14 @@ def test_an_invalid_option_is_rejected(options: dict[str, Any]) -> None:
         read("key,value", **options)
 
 
+@pytest.mark.parametrize("cut", ['{"key":"b",', '{"key":"b","value":', '{"key":"b","value":[1,'])
+@pytest.mark.parametrize("rest", ["", '{"key":"c","value":"3"}\n{"key":"d","value":"4"}\n'])
+def test_a_truncated_json_line_is_reported_by_its_own_number(cut: str, rest: str) -> None:
+    with pytest.raises(MalformedFile) as caught:
+        read(f'{{"key":"a","value":"1"}}\n{cut}\n{rest}', "rows.jsonl")
+    assert caught.value.line == 2
+
+
 def test_json_tokens_may_span_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     members = {"a" * 40: -1.5e300, "b": "\U0001f600" * 9, "c": [True, None] * 9, "d": 10**40}
     expected = {
