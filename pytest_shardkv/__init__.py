@@ -16,6 +16,22 @@ if TYPE_CHECKING:
     from shardkv import Store
     from shardkv.testing import LocalCluster
 
+_PACKAGES = ("labrpc", "raft", "shardctrler", "shardkv", "simulator")
+
+
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Keep pytest from rewriting the assertions in shardkv's own packages.
+
+    pytest marks every package in a plugin's distribution for rewriting, which bypasses the bytecode
+    that pip compiled. That adds seconds to each run in a new or read-only environment. There is no
+    public way to remove a mark, so if pytest renames this attribute, runs only become slower.
+
+    The marker in each package's docstring covers only that module. It prevents pytest's warning
+    about a package that was imported before pytest started.
+    """
+    marked: set[str] = getattr(early_config.pluginmanager.rewrite_hook, "_must_rewrite", set())
+    marked -= {name for name in marked if name.partition(".")[0] in _PACKAGES}
+
 
 @pytest.fixture
 def shardkv_store() -> Iterator[Store]:

@@ -14,6 +14,8 @@ with shardkv.open("./store") as kv:  # or: shardkv.connect("host:7400")
 ```
 
 `shardkv.aio` provides the same API for asyncio. Each name is imported on first use.
+
+PYTEST_DONT_REWRITE: the pytest plugin's distribution includes this package.
 """
 
 # ruff: noqa: E402 - the import checks must run before any other project import

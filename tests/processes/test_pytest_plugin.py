@@ -8,6 +8,7 @@ import tomllib
 
 import pytest
 
+import pytest_shardkv
 import shardkv
 from shardkv.testing import LocalCluster
 from tests.support.processes import ROOT, environment, listens, wait_for
@@ -42,6 +43,33 @@ def test_modules():
     assert not {"shardkv", "raft", "labrpc", "grpc"} & sys.modules.keys()
 """
     assert "1 passed" in run_pytest(tmp_path, source)
+
+
+@pytest.mark.release
+def test_pytest_does_not_rewrite_the_installed_packages(tmp_path):
+    """The metadata lists source files, as that of a wheel does and an editable install does not."""
+    metadata = tmp_path / "installed-1.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Name: installed\nVersion: 1\n")
+    (metadata / "entry_points.txt").write_text("[pytest11]\nshardkv = pytest_shardkv\n")
+    (metadata / "RECORD").write_text(
+        "helpers.py,,\n" + "".join(f"{name}/__init__.py,,\n" for name in pytest_shardkv._PACKAGES)
+    )
+    (tmp_path / "shardkv").symlink_to(ROOT / "shardkv")
+    (tmp_path / "helpers.py").touch()
+    (tmp_path / "conftest.py").write_text("import shardkv.errors")
+    source = """
+import helpers, shardkv.errors
+
+def test_loaders():
+    assert type(helpers.__loader__).__name__ == "AssertionRewritingHook"
+    assert type(shardkv.errors.__loader__).__name__ == "SourceFileLoader"
+"""
+    assert "1 passed" in run_pytest(tmp_path, source, "test_app.py")
+
+    # A test runner may import the application, and thus shardkv, before it starts pytest.
+    (tmp_path / "sitecustomize.py").write_text("import shardkv, simulator")
+    assert "1 passed" in run_pytest(tmp_path, source, "test_app.py", PYTHONPATH=str(tmp_path))
 
 
 def test_each_test_gets_an_empty_store(tmp_path):
