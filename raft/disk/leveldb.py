@@ -223,6 +223,7 @@ class LevelDB:
                 self._worker,
                 self._reclaimer,
                 guarded=self._job,
+                buffered=lambda: self._buffer.bytes + self._behind,
                 hand_over=self._hand_over,
                 close_reader=self._close_reader,
                 flush=self.flush,

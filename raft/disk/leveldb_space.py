@@ -27,6 +27,8 @@ from raft.errors import RaftError
 
 SPARE_BYTES: Final = 16 * MIB
 """Free space that a compaction leaves for the writes that arrive while it runs."""
+FLUSH_SPARE_BYTES: Final = 4 * MIB
+"""The same for a flush, which is brief and ends by deleting the WAL file."""
 UNLINK_POLL_SECONDS: Final = 0.01
 
 T = TypeVar("T")
@@ -54,6 +56,8 @@ class DatabaseParts(NamedTuple):
     reclaimer: Reclaimer
     guarded: Callable[[Job], None]
     """Runs a job on a thread, and fails the database if the job fails."""
+    buffered: Callable[[], int]
+    """Returns the size of the writes that have not reached LevelDB yet."""
     hand_over: Callable[[], None]
     close_reader: Callable[[], None]
     flush: Callable[[], Awaitable[None]]
@@ -72,6 +76,15 @@ class DatabaseSpace:
     def obsolete_bytes(self) -> int:
         """The size of the large-value files that the next flush deletes."""
         return self._parts.large.dead_bytes
+
+    async def check_free_space(self) -> None:
+        """Check that `catch_up` and a flush fit on the disk. A failed write ends the process.
+
+        Raises:
+            CompactionDeferred: The disk has too little free space.
+        """
+        needed = 2 * self._parts.buffered() + FLUSH_SPARE_BYTES  # once in the WAL, once in a table
+        _defer_if_missing(await self._run(self._parts.writer, partial(self._missing_bytes, needed)))
 
     async def catch_up(self) -> None:
         """Pass the buffered writes to LevelDB, so that measurements include them."""
@@ -121,11 +134,12 @@ class DatabaseSpace:
                 "a backup, snapshot transfer or replica check still reads the old data; retry "
                 "when it has finished"
             )
-        if missing := await self._in_background(partial(self._missing_bytes, piece)):
-            raise CompactionDeferred(
-                f"compaction needs {-(-missing // MIB)} MiB more free disk space for temporary "
-                "files; free some space and retry"
-            )
+
+        def missing_bytes() -> int:
+            needed = dead_space.bytes_to_compact(piece, self._tables()) + SPARE_BYTES
+            return self._missing_bytes(needed)
+
+        _defer_if_missing(await self._in_background(missing_bytes))
         await self._run(parts.writer, partial(self._rewrite, piece.starts))
         parts.close_reader()
 
@@ -137,10 +151,10 @@ class DatabaseSpace:
 
         return await self._in_background(compact)
 
-    def _missing_bytes(self, piece: Piece) -> int:
+    def _missing_bytes(self, needed: int) -> int:
+        """Return how much free space is missing to flush the WAL and write `needed` more bytes."""
         path = self._parts.path
-        needed = dead_space.bytes_to_compact(piece, self._tables()) + SPARE_BYTES
-        for wal in path.glob("*.log"):  # a compaction starts with a flush
+        for wal in path.glob("*.log"):
             with contextlib.suppress(FileNotFoundError):
                 needed += wal.stat().st_size
         return max(0, needed - shutil.disk_usage(path).free)
@@ -197,6 +211,14 @@ class DatabaseSpace:
         thread.submit(job, partial(settle, done))
         await done
         return results[0]
+
+
+def _defer_if_missing(missing_bytes: int) -> None:
+    if missing_bytes:
+        raise CompactionDeferred(
+            f"compaction needs {-(-missing_bytes // MIB)} MiB more free disk space for temporary "
+            "files; free some space and retry"
+        )
 
 
 def _advance(raw: "plyvel.RawIterator", lo: bytes, hi: bytes) -> Iterator[Row]:

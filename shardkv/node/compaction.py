@@ -43,6 +43,8 @@ class Space(Protocol):
     @property
     def obsolete_bytes(self) -> int: ...
 
+    async def check_free_space(self) -> None: ...
+
     async def catch_up(self) -> None: ...
 
     async def flush(self) -> None: ...
@@ -164,8 +166,11 @@ class Compactor:
 
     async def _check(self) -> None:
         await self._discard_old_wal()
-        await self._trim_logs(False)
+        if await self._may_flush(DATA_DATABASE):  # trimming flushes the data
+            await self._trim_logs(False)
         for name, database in self.databases.items():
+            if not await self._may_flush(name):
+                continue
             space, policy = database.space, database.policy
             await space.catch_up()
             policy.observe(space.written)
@@ -190,6 +195,8 @@ class Compactor:
     async def _compact_everything(self) -> Compacted:
         before, incomplete = await self._measure(), ""
         await self._discard_old_wal()
+        if not await self._may_flush(DATA_DATABASE):
+            return Compacted(before, await self._measure(), self.databases[DATA_DATABASE].deferred)
         await self._trim_logs(True)
         try:
             async with asyncio.timeout(GARBAGE_SECONDS):
@@ -197,11 +204,29 @@ class Compactor:
         except TimeoutError:
             incomplete = "moved shards or removed replicas are still being deleted; retry later"
         for name, database in self.databases.items():
-            await database.space.catch_up()
-            await database.space.flush()
-            await self._compact(name, (await self._survey(database)).pieces, requested=True)
+            if await self._may_flush(name):
+                await database.space.catch_up()
+                await database.space.flush()
+                await self._compact(name, (await self._survey(database)).pieces, requested=True)
             incomplete = incomplete or database.deferred
         return Compacted(before, await self._measure(), incomplete)
+
+    async def _may_flush(self, name: str) -> bool:
+        """Return whether a flush fits on the disk. If not, record the reason for deferring it."""
+        database = self.databases[name]
+        try:
+            await database.space.check_free_space()
+        except CompactionDeferred as reason:
+            self._set_deferred(name, str(reason))
+            database.policy.deferred()
+            return False
+        return True
+
+    def _set_deferred(self, name: str, reason: str) -> None:
+        database = self.databases[name]
+        if reason and not database.deferred:
+            log.info("compaction postponed: %s", reason, extra={"database": name})
+        database.deferred = reason
 
     async def _discard_old_wal(self) -> None:
         if self._old_wal:  # the log database sets aside only a torn WAL, which is kept as evidence
@@ -238,9 +263,7 @@ class Compactor:
             database.dead_bytes -= piece.dead
             if not requested:
                 await self._sleep(took)
-        if deferred and not database.deferred:
-            log.info("compaction postponed: %s", deferred, extra={"database": name})
-        database.deferred = deferred
+        self._set_deferred(name, deferred)
         if done < len(pieces):
             database.policy.deferred()
         if done:

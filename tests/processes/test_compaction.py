@@ -10,7 +10,8 @@ import pytest
 import shardkv
 from shardkv.errors import InvalidArgument
 from shardkv.limits import MIB
-from tests.support.processes import Cluster, running
+from tests.support.processes import Cluster, longest_log, running, wait_for
+from tests.support.small_disk import small_disk
 
 
 def http(cluster: Cluster, method: str, path: str, body: str | None = None) -> tuple[int, str]:
@@ -58,3 +59,28 @@ def test_leaders_and_followers_free_deleted_data_on_request(tmp_path: Path) -> N
         ended = cluster.cli("ctl", "compact")
         assert ended.status == 3, ended
         assert b"n2: not compacted" in ended.out and b"n3: freed" in ended.out
+
+
+@pytest.mark.release
+def test_a_compaction_on_a_full_disk_is_postponed_and_the_node_keeps_serving(
+    tmp_path: Path,
+) -> None:
+    rng = Random(1)
+    values = {f"key/{number}": rng.randbytes(4_000) for number in range(3_000)}
+    with (
+        small_disk(tmp_path, 300 * MIB) as disk,
+        running(tmp_path / "cluster", nodes=1, replicas=1, data=disk.path / "data") as cluster,
+        shardkv.connect(cluster.endpoints, timeout=60) as kv,
+    ):
+        kv.put_many(values)
+        # The disk keeps room for the writes that are still buffered, but not for a flush.
+        data = cluster.nodes["n1"].data / "data"
+        wait_for(lambda: longest_log(data) > 8 * MIB, "the values in the WAL")
+        disk.fill(percent_left=2)
+
+        ended = cluster.cli("ctl", "compact")
+
+        assert ended.status == 3 and b"more free disk space" in ended.out, ended
+        assert kv.get("key/0") == values["key/0"]
+        disk.empty()
+        assert cluster.cli("ctl", "compact").status == 0

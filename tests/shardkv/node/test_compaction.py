@@ -24,17 +24,22 @@ class ModelSpace:
     def __init__(self) -> None:
         self.written = self.obsolete_bytes = 0
         self.sizes, self.dead = [PIECE] * 100, [0] * 100
-        self.flushes = self.surveys = 0
+        self.flushes = self.surveys = self.trims = 0
         self.compacted: list[int] = []
         self.survey_seconds = 0.0
-        self.overestimates = False
+        self.overestimates = self.is_full = False
         self.error: Exception | None = None
 
     def delete(self, piece: int, size: int) -> None:
         self.dead[piece] += size
         self.written += 100
 
-    async def catch_up(self) -> None: ...
+    async def check_free_space(self) -> None:
+        if self.is_full:
+            raise CompactionDeferred("the disk is full")
+
+    async def catch_up(self) -> None:
+        assert not self.is_full
 
     async def discard_old_wal(self) -> None: ...
 
@@ -67,10 +72,13 @@ def scenario(test: Callable[[ModelSpace, Compactor], Awaitable[None]]) -> Callab
     async def main() -> None:
         space = ModelSpace()
 
+        async def trim_logs(_: bool) -> None:
+            space.trims += 1
+
         async def measure() -> int:
             return sum(space.sizes)
 
-        compactor = Compactor({"data": space}, nothing, nothing, measure)
+        compactor = Compactor({"data": space}, trim_logs, nothing, measure)
         compactor.start()
         await test(space, compactor)
         await compactor.close()
@@ -98,6 +106,21 @@ async def test_dead_space_from_before_a_restart_is_freed_without_a_write(
     surveys = space.surveys
     await asyncio.sleep(HOUR)
     assert (space.surveys, space.compacted) == (surveys, [7, 3])
+
+
+@scenario
+async def test_nothing_is_written_to_a_full_disk_until_it_has_space_again(
+    space: ModelSpace, compactor: Compactor
+) -> None:
+    space.is_full, space.written, space.dead[3] = True, 10 * MIB, PIECE
+    await asyncio.sleep(HOUR)
+    assert (await compactor.compact()).incomplete == "the disk is full"
+    assert (space.trims, space.flushes, space.compacted) == (0, 0, [])
+
+    space.is_full = False
+    await asyncio.sleep(MINUTE)
+    assert space.trims and space.compacted == [3]
+    assert not compactor.databases["data"].deferred
 
 
 @scenario
