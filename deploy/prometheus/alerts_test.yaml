@@ -107,17 +107,21 @@ tests:
           - exp_labels: {severity: warning, instance: n1}
             exp_annotations: {summary: "the TLS certificate or CA certificate of n1 expires within 14 days"}
 
-  - name: only old hinted writes fire an alert
+  - name: only old or corrupt hinted writes fire an alert
     interval: 1m
     input_series:
       - {series: 'shardkv_kept_age_seconds{instance="n1"}', values: "0+60x10"}
       - {series: 'shardkv_kept_age_seconds{instance="n2"}', values: "0 60 120 0x7"}
+      - {series: 'shardkv_kept_damaged{instance="n2"}', values: "0x10"}
+      - {series: 'shardkv_kept_damaged{instance="n3"}', values: "1x10"}
     alert_rule_test:
       - eval_time: 8m
         alertname: ShardkvWritesKept
         exp_alerts:
           - exp_labels: {severity: warning, instance: n1}
             exp_annotations: {summary: "n1 holds undelivered or corrupt hinted writes that are not replicated"}
+          - exp_labels: {severity: warning, instance: n3}
+            exp_annotations: {summary: "n3 holds undelivered or corrupt hinted writes that are not replicated"}
 
   - name: a node that stays unready fires an alert, but a starting node does not
     interval: 30s
