@@ -222,3 +222,24 @@ def test_a_backup_is_restored_into_new_pods(release: Release, tmp_path: Path) ->
     assert json.loads(release.shardkv("backup", "again", "--json"))["settings"] == {
         "keep_writes": ["cart/"]
     }
+
+
+def test_the_cron_job_rotates_backups_with_a_backup_token(release: Release) -> None:
+    backup = {"enabled": True, "keep": 2, "claimName": "backups"}
+    backup |= {"tokenSecretName": "backup-token", "tlsSecretName": "backup-tls"}
+    install(release, values(auth={"secretName": "auth"}, backup=backup))
+    release.shardkv("user", "add", "backups", "--backup", "--token", "backups.token")
+    release.create_secret("backup-token", {"token": release.exec(0, "cat", "backups.token")})
+    client = release.authority.sign("backups", ["backups"])
+    files = {"ca.crt": client.ca, "tls.crt": client.certificate, "tls.key": client.key}
+    release.create_secret("backup-tls", {k: Path(str(v)).read_bytes() for k, v in files.items()})
+    (release.claim("backups") / "lost+found").mkdir()
+
+    runs = [release.run_cron_job() for _ in range(3)]
+
+    assert [b"pruned" in succeeded(run) for run in runs] == [False, False, True]
+    assert not any(b"not recorded" in run.stderr for run in runs)
+    other, _, newest = sorted(release.claim("backups").iterdir())
+    assert other.name == "lost+found"
+    verified = run_program("backup", "verify", str(newest), "--json")
+    assert json.loads(verified.out)["keys"] == 120

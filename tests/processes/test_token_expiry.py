@@ -1,12 +1,14 @@
 """Tests for expiring tokens, last-use times and scheduled backups on real nodes."""
 
 import json
+import re
 import signal
 import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
+from string import Template
 from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
@@ -20,7 +22,7 @@ from redis.retry import Retry
 import shardkv
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.ports import free_port
-from tests.support.processes import PROGRAM, SOON, Cluster, environment, running, wait_for
+from tests.support.processes import PROGRAM, ROOT, SOON, Cluster, environment, running, wait_for
 from tests.support.versions import RELEASE_0_3, version_of
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(240)]
@@ -156,6 +158,32 @@ def test_a_backup_user_rotates_backups_and_the_nodes_report_the_time(cluster: Cl
     for name in cluster.nodes:
         restart(cluster, name, crash=True)
     wait_for(lambda: {reported(node) for node in (1, 2, 3)} == {recorded}, "the same time")
+
+
+def test_the_command_of_the_systemd_unit_rotates_backups(cluster: Cluster, tmp_path: Path) -> None:
+    unit = (ROOT / "deploy/systemd/shardkv-backup.service").read_text()
+    service = dict(re.findall(r"^(\w+)=(.*)$", unit, re.MULTILINE))
+    variables = dict(word.split("=") for word in service["Environment"].split())
+    variables |= {  # backup.env
+        "SHARDKV_ENDPOINTS": ",".join(cluster.endpoints),
+        "SHARDKV_TOKEN": add_user(cluster, "timer", "--backup").read_text().strip(),
+        "BACKUP_KEEP": "1",
+    }
+    assert all(f"#     {name}=" in unit for name in ("SHARDKV_ENDPOINTS", "SHARDKV_TOKEN"))
+    # With DynamicUser, the state directory is a symbolic link.
+    state, private = tmp_path / service["StateDirectory"], tmp_path / "private"
+    private.mkdir()
+    state.symlink_to(private)
+    line = Template(service["ExecStart"]).substitute(variables)
+    _, *words = line.replace("/var/lib", str(tmp_path)).split()
+
+    for _ in range(2):
+        done = subprocess.run([*PROGRAM, *words], env=variables, capture_output=True, check=False)
+        assert done.returncode == 0, done
+
+    (backup,) = private.iterdir()
+    assert b"pruned" in done.stdout
+    assert cluster.cli("backup", "verify", str(backup)).status == 0
 
 
 def test_version_0_3_neither_gets_nor_misreads_the_new_fields(tmp_path: Path) -> None:

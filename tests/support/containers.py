@@ -151,11 +151,13 @@ class Host:
         """Start a container, with a read-only root and no capabilities.
 
         Args:
-            mounts: Maps `DATA`, or paths below /etc, to the files or directories mounted there.
+            mounts: Maps paths below /var/lib or /etc to the files or directories mounted there.
         """
         binds = {"/etc": self._etc, "/var/lib": self.directory / "lib", **mounts}
         for target, source in mounts.items():
-            if target != DATA:
+            if target.startswith("/var/lib/"):
+                (self.directory / target.removeprefix("/var/")).mkdir(exist_ok=True)
+            else:
                 point = self._etc / Path(target).relative_to("/etc")
                 (point if source.is_dir() else point.parent).mkdir(parents=True, exist_ok=True)
                 point.touch()

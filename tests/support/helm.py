@@ -61,6 +61,7 @@ class Release:
     """The release `shardkv` in the namespace `shardkv`, with the secrets that the manual asks for.
 
     Attributes:
+        authority: The CA that signed the nodes' certificate.
         pods: The pods that exist, by ordinal.
         hook_logs: The latest log of the hook for each event, such as "pre-upgrade".
     """
@@ -76,7 +77,8 @@ class Release:
         for directory in self._secrets.values():
             directory.mkdir()
         names = [f"*.{DOMAIN}", "shardkv.shardkv.svc", "localhost"]
-        files = Authority(host.directory / "ca").sign("nodes", names)
+        self.authority = Authority(host.directory / "ca")
+        files = self.authority.sign("nodes", names)
         for name, file in (
             ("ca.crt", files.ca),
             ("tls.crt", files.certificate),
@@ -126,6 +128,23 @@ class Release:
                 print(f"{event}: status {done.returncode}: {log}")
                 if done.returncode:
                     raise HookFailed(log)
+
+    # The CronJob controller
+
+    def run_cron_job(self) -> subprocess.CompletedProcess[bytes]:
+        """Run the release's CronJob once, as `kubectl create job --from` does.
+
+        A container cannot create a mount point in the machine's root directory, so the claimed
+        volume is mounted below /var/lib, and an argument that names its path is changed to match.
+        """
+        (cron_job,) = (one for one in self._live if one["kind"] == "CronJob")
+        template = cron_job["spec"]["jobTemplate"]["spec"]["template"]
+        (container,) = template["spec"]["containers"]
+        command, given = self._container(cron_job["metadata"]["name"], template, container)
+        moved = {path: f"/var/lib{path}" for path in given["mounts"] if path.count("/") == 1}
+        given["mounts"] = {moved.get(path, path): at for path, at in given["mounts"].items()}
+        namespace = self.host.attach(next(self._addresses))
+        return self.host.run(namespace, [moved.get(word, word) for word in command], **given)
 
     # The StatefulSet controller
 
@@ -255,9 +274,7 @@ class Release:
             else:  # the only other field is a label, which this cluster does not set
                 is_name = entry["valueFrom"]["fieldRef"]["fieldPath"] == "metadata.name"
                 variables[entry["name"]] = pod if is_name else ""
-        volumes = {
-            v["name"]: self._secrets[v["secret"]["secretName"]] for v in spec.get("volumes", ())
-        }
+        volumes = {volume["name"]: self._source(volume) for volume in spec.get("volumes", ())}
         volumes["data"] = self.host.directory / "volumes" / pod
         mounts = {m["mountPath"]: volumes[m["name"]] for m in container.get("volumeMounts", ())}
         if DATA in mounts:
@@ -266,7 +283,26 @@ class Release:
         given = {"image": container["image"], "environment": variables, "mounts": mounts}
         return list(map(expanded, command)), given
 
+    def _source(self, volume: Manifest) -> Path:
+        if "secret" in volume:
+            return self._secrets[volume["secret"]["secretName"]]
+        return self.claim(volume["persistentVolumeClaim"]["claimName"])
+
     # kubectl
+
+    def claim(self, name: str) -> Path:
+        """Return the directory of a PersistentVolumeClaim, which is created if necessary."""
+        directory = self.host.directory / "claims" / name
+        directory.mkdir(parents=True, exist_ok=True)
+        return directory
+
+    def create_secret(self, name: str, files: Mapping[str, bytes]) -> None:
+        """Create a Secret whose files are readable by their group, as the chart mounts them."""
+        directory = self._secrets[name] = self.host.directory / name
+        directory.mkdir()
+        for key, content in files.items():
+            (directory / key).write_bytes(content)
+            (directory / key).chmod(0o440)
 
     def exec(self, ordinal: int, *command: str, stdin: bytes = b"") -> bytes:
         """Run a command in a pod, and return its output. It must succeed."""
