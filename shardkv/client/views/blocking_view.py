@@ -27,7 +27,7 @@ from shardkv.client.views.schema import (
     check_modified,
     or_default,
 )
-from shardkv.errors import VersionMismatch
+from shardkv.errors import InvalidArgument, VersionMismatch
 
 if TYPE_CHECKING:
     from _typeshed import SupportsKeysAndGetItem
@@ -257,7 +257,15 @@ class View(MutableMapping[str, V]):
         """Write the items of a mapping or an iterable of pairs, with the view's TTL.
 
         The items are consumed and written in batches, so an error may leave some of them written.
+
+        Raises:
+            InvalidArgument: A keyword is `ttl` or `timeout`, which `dict` would store as a key.
         """
+        if option := next((name for name in named if name in ("ttl", "timeout")), None):
+            raise InvalidArgument(
+                f"update() has no {option} option and would store it as a key; use "
+                f"put_many(values, {option}=...) instead"
+            )
         items = chain(_pairs(other), named.items())
         while batch := dict(islice(items, UPDATE_KEYS)):
             self.put_many(batch)

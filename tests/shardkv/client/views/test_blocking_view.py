@@ -348,3 +348,12 @@ def test_large_values_do_not_exceed_the_limit_of_bytes_in_flight(kv: Store, pref
 
     assert len(view) == 70
     view.clear()
+
+
+@pytest.mark.parametrize("option", ["ttl", "timeout"])
+def test_update_does_not_store_an_option_as_a_key(view: View[Any], option: str) -> None:
+    with pytest.raises(shardkv.InvalidArgument, match=rf"put_many\(values, {option}="):
+        view.update({"a": 1}, **{option: 5})
+    assert not view
+    view.update({option: 5}, other=6)
+    assert dict(view.items()) == {option: 5, "other": 6}
