@@ -222,8 +222,9 @@ class _Replacement(Output):
         self._aside: Path | None = place.with_name(PARTIAL + secrets.token_hex(6))
         try:
             self._file: IO[bytes] = self._aside.open("x+b")
-        except OSError:
+        except OSError as error:
             if self._old is None:
+                error.filename = str(place)  # The user has never seen the temporary name.
                 raise
             self._aside = None
             self._file = tempfile.TemporaryFile()  # noqa: SIM115  (`discard` closes it)

@@ -119,3 +119,8 @@ def test_a_failed_write_says_which_lines_were_written(
 
     monkeypatch.setattr(aio.Store, "put", failing)
     asyncio.run(main())
+
+
+def test_an_unwritable_destination_is_named_in_the_error(kv: shardkv.Store, tmp_path: Path) -> None:
+    with pytest.raises(FileNotFoundError, match=r"missing/out\.csv"):
+        kv.export_file(tmp_path / "missing" / "out.csv")
