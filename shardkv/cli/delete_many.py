@@ -7,10 +7,10 @@ import click
 
 from shardkv.cli.failures import Exit, Failure, report_for
 from shardkv.cli.file_transfer import progress
-from shardkv.cli.request import Request, print_result, run, text_fields
+from shardkv.cli.request import Request, print_result, run
 from shardkv.client.range_delete import KeyRange, selected_range
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.util.text import shown
+from shardkv.util.text import shown, text_fields
 
 
 def delete_selected(

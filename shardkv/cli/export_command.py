@@ -27,7 +27,7 @@ from shardkv.cli import output
 from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.file_transfer import PIECE_BYTES
 from shardkv.cli.options import ReadOptions, read_options
-from shardkv.cli.request import PathType, Request, cluster_options, print_json, run, text_fields
+from shardkv.cli.request import PathType, Request, cluster_options, print_json, run
 from shardkv.cli.siblings import with_siblings
 from shardkv.interchange.native import (
     FORMAT,
@@ -42,7 +42,7 @@ from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS
 from shardkv.limits import MIB
 from shardkv.protocol.lists import Listed
 from shardkv.util.output_files import STANDARD_OUTPUT, Output, is_stream, open_file, writing
-from shardkv.util.text import shown
+from shardkv.util.text import shown, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

@@ -30,12 +30,11 @@ from shardkv.cli.request import (
     print_json,
     print_result,
     run,
-    text_fields,
 )
 from shardkv.errors import KeyTooLong
 from shardkv.limits import KIB, MIB
 from shardkv.util.output_files import STANDARD_OUTPUT, is_stream, open_file
-from shardkv.util.text import shown
+from shardkv.util.text import shown, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

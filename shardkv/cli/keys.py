@@ -29,7 +29,6 @@ from shardkv.cli.request import (
     print_json,
     print_result,
     run,
-    text_fields,
 )
 from shardkv.consistency import allows_hinted_write
 from shardkv.limits import (
@@ -40,7 +39,7 @@ from shardkv.limits import (
     VALUE_BYTES_MAX,
 )
 from shardkv.protocol.lists import Listed
-from shardkv.util.text import quoted, shown
+from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

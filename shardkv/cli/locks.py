@@ -19,11 +19,10 @@ from shardkv.cli.request import (
     cluster_options,
     print_json,
     run,
-    text_fields,
 )
 from shardkv.cli.run_command import Signals, exit_like_child, run_while, wait_forever
 from shardkv.limits import KEY_BYTES_MAX, LEASE_SECONDS
-from shardkv.util.text import quoted, shown
+from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

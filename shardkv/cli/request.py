@@ -378,13 +378,3 @@ def print_json(value: object) -> None:
 def print_result(request: Request, facts: dict[str, object], text: str) -> None:
     """Print a command's result as text or JSON."""
     sys.stdout.write(json.dumps(facts) + "\n" if request.as_json else text)
-
-
-def text_fields(name: str, data: bytes) -> dict[str, str]:
-    """Return a JSON field for bytes: `name` if they are valid UTF-8, else `name_base64`."""
-    import base64
-
-    try:
-        return {name: data.decode("utf-8")}
-    except UnicodeDecodeError:
-        return {f"{name}_base64": base64.b64encode(data).decode("ascii")}

@@ -22,12 +22,11 @@ from shardkv.cli.request import (
     print_json,
     print_result,
     run,
-    text_fields,
 )
 from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.transactions import Add, AtLeast, Checked, Done, Value, Version, Written
 from shardkv.types import Append, BatchOperation, Delete, Put, Row
-from shardkv.util.text import quoted, shown
+from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk

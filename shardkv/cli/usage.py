@@ -8,11 +8,11 @@ from typing import Final
 import click
 
 from shardkv.cli.options import escaped_option, key_bytes
-from shardkv.cli.request import Request, WholeNumber, cluster_options, print_json, run, text_fields
+from shardkv.cli.request import Request, WholeNumber, cluster_options, print_json, run
 from shardkv.client.usage_reports import HotReport, UsageReport, hot_document, usage_document
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
-from shardkv.util.text import byte_size, shown
+from shardkv.util.text import byte_size, shown, text_fields
 
 _prefix_argument: Final = click.argument("prefix", default="", type=click.UNPROCESSED)
 _limit_option: Final = click.option(

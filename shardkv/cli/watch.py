@@ -10,10 +10,10 @@ import click
 
 from shardkv.cli.fenced_by_env import for_environment
 from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes
-from shardkv.cli.request import Request, WholeNumber, cluster_options, print_json, run, text_fields
+from shardkv.cli.request import Request, WholeNumber, cluster_options, print_json, run
 from shardkv.cli.run_command import Signals, exit_like_child, run_while, wait_forever
 from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
-from shardkv.util.text import shown
+from shardkv.util.text import shown, text_fields
 
 if TYPE_CHECKING:
     from shardkv.coordination import Change

@@ -1,6 +1,5 @@
 """Encode keys as CSV, JSON Lines or one JSON object. Importing the result restores them exactly."""
 
-import base64
 import csv
 import io
 import json
@@ -10,7 +9,7 @@ from typing import Final
 
 from shardkv.errors import InvalidArgument
 from shardkv.interchange import csv_escapes
-from shardkv.util.text import quoted
+from shardkv.util.text import quoted, text_fields
 from shardkv.util.text_files import BOM
 
 FORMAT_OF_SUFFIX: Final = {".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json"}
@@ -90,14 +89,6 @@ def check_format(name: str) -> str:
     if name not in WRITERS:
         raise InvalidArgument(f"format must be csv, jsonl or json, not {quoted(str(name))}")
     return name
-
-
-def text_fields(name: str, data: bytes) -> dict[str, str]:
-    """Return a JSON field for bytes: `name` if they are valid UTF-8, else `name_base64`."""
-    try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        return {f"{name}_base64": base64.b64encode(data).decode()}
 
 
 def _csv_line(cells: Sequence[object]) -> bytes:

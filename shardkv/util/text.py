@@ -1,5 +1,6 @@
 """Text formatting for messages: escaping and truncating user data, and naming things."""
 
+import binascii
 import re
 from collections.abc import Sequence
 from typing import Final
@@ -108,3 +109,11 @@ def name_of(gid: int) -> str:
     """Return the display name of a group."""
     # Wire format: `shardkv explain` selects the lines of a health report that start with this name.
     return "the controller's group" if gid == CONTROLLER else f"group {gid}"
+
+
+def text_fields(name: str, data: bytes) -> dict[str, str]:
+    """Return a JSON field for bytes: `name` if they are valid UTF-8, else `name_base64`."""
+    try:
+        return {name: data.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": binascii.b2a_base64(data, newline=False).decode()}
