@@ -126,28 +126,19 @@ class CommandExecutor:
         seen: dict[bytes, ReadRow] = {}
         trials, knocked = self._kv.trials(None), self._time()
         unsure = self._cached_rows(calls) if not watched else {}
-        now: float | None = None  # Fixed while a script reruns for missing keys.
         try:
             while True:
                 seen.update(unsure)
                 await self._read(keys_to_read(calls, seen), seen, trials)
                 self._count_audiences(calls, seen)
-                if now is None and any(call.name in SCRIPTS for call in calls):
-                    # A script may derive keys from the time or the RNG. If the time changed between
-                    # reruns, each rerun could miss different keys.
-                    now = self._clock()
-                ran = await self._ran(calls, seen, watched, now)
+                refusal: ErrorReply | None = None
+                if any(call.name in SCRIPTS for call in calls):
+                    ran, refusal = await self._run_scripts(calls, seen, watched, trials)
+                else:
+                    ran = self._ran(calls, seen, watched)
                 if ran.missing:
-                    if now is not None:
-                        _check_count(seen)
-                    lists = any(name.startswith(LISTINGS) for name in ran.missing)
-                    if lists and watched is None and len(calls) > 1:
-                        # These commands were only pipelined together, and the listing must include
-                        # the writes of the earlier ones.
-                        raise ErrorReply("ERR a script that lists keys cannot be batched")
                     await self._read(ran.missing, seen, trials)
                     continue
-                now = None
                 if watched and _was_created(watched, seen):
                     return None
                 answers, checks, rows = ran.answers, ran.checks, ran.rows
@@ -165,6 +156,8 @@ class CommandExecutor:
                 begun = self._time()
                 done, lost = await self._committed(checks, writes, trials)
                 if done is not None:
+                    if refusal is not None:
+                        raise refusal
                     if rows is not None:
                         self.remembered.keep_all(rows.left(writes, done.versions), rows.now)
                     self._collect_segments(writes, later)
@@ -259,16 +252,49 @@ class CommandExecutor:
         """See `Rows.publish`."""
         return ReadRow(b"%d" % self._audience(channel_of(prefix)), None, None)
 
-    async def _ran(
+    async def _run_scripts(
+        self,
+        calls: Sequence[Call],
+        seen: dict[bytes, ReadRow],
+        watched: Mapping[bytes, int] | None,
+        trials: RetryPolicy,
+    ) -> tuple[RunResult, ErrorReply | None]:
+        """Run the commands in a worker process, which adds the rows that it needs to `seen`.
+
+        Returns:
+            The result, and the error if the run was refused. A script may exceed a limit only
+            because its rows were inconsistent, so the result of a refused run checks their
+            versions, and the error stands only if those checks pass.
+        """
+
+        async def load(names: Sequence[bytes]) -> dict[bytes, ReadRow]:
+            _check_count([*seen, *[name for name in names if name not in seen]])
+            if watched is None and len(calls) > 1 and any(n.startswith(LISTINGS) for n in names):
+                # These commands were only pipelined together, and the listing must include the
+                # writes of the earlier ones.
+                raise ErrorReply("ERR a script that lists keys cannot be batched")
+            await self._read(names, seen, trials)
+            return {name: seen[name] for name in names}
+
+        try:
+            return await self._scripts.run(calls, seen, self._clock(), watched or {}, load), None
+        except ErrorReply as refusal:
+            checks = [
+                Version(name, row.version)
+                for name, row in seen.items()
+                if row.version is not None and not is_piece(name)
+            ]
+            if not checks or len(checks) > TRANSACTION_OPERATIONS_MAX:
+                raise
+            return RunResult([], is_whole=True, checks=checks), refusal
+
+    def _ran(
         self,
         calls: Sequence[Call],
         seen: Mapping[bytes, ReadRow],
         watched: Mapping[bytes, int] | None,
-        of_scripts: float | None,
     ) -> RunResult:
-        """Run the commands on these rows, in a worker process if a script time is given."""
-        if of_scripts is not None:
-            return await self._scripts.run(calls, seen, of_scripts, watched or {})
+        """Run commands that include no script on these rows."""
         rows = Rows(seen, self._clock(), self.remembered.piece)
         return rows.ran(execute_calls(calls, rows), watched or {})
 
@@ -459,9 +485,10 @@ def _was_created(watched: Mapping[bytes, int], seen: Mapping[bytes, ReadRow]) ->
     return any(not version and seen.get(name, UNREAD).version for name, version in watched.items())
 
 
-def _check_count(seen: Mapping[bytes, ReadRow]) -> None:
+def _check_count(seen: Sequence[bytes]) -> None:
     """Raise `ErrorReply` if a script has read more keys than one commit can validate."""
-    if sum([not is_piece(name) for name in seen]) > TRANSACTION_OPERATIONS_MAX:
+    limit = TRANSACTION_OPERATIONS_MAX
+    if len(seen) > limit and sum([not is_piece(name) for name in seen]) > limit:
         raise ErrorReply(
             f"ERR transaction too large: the limit is {TRANSACTION_OPERATIONS_MAX} keys"
         )

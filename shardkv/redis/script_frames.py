@@ -1,7 +1,11 @@
-"""Encoding of the messages between a gateway and its script worker processes."""
+"""Encoding of the messages between a gateway and its script worker processes.
+
+The gateway sends the commands with the rows that it has read. The worker responds with any number
+of row requests, each of which the gateway answers with rows, and then with the result of the run.
+"""
 
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import msgpack
@@ -14,6 +18,8 @@ from shardkv.types import KEEP, Append, Delete, Keep, Put
 
 HEAD: Final = struct.Struct(">I")
 """The length prefix of each message."""
+ROW_REQUEST: Final = b"\xc1"
+"""First byte of a row request. No MessagePack value, and thus no result, starts with it."""
 _WRITES: Final = {Put: 0, Append: 1, Delete: 2}
 _KEEP: Final = "keep"
 
@@ -24,20 +30,39 @@ def encode_calls(
     now: float,
     watched: Mapping[bytes, int],
 ) -> bytes:
-    rows = {
-        name: None if row is A_FILE else (row.data, row.version, row.ends)
-        for name, row in seen.items()
-    }
     asked = [(call.name, list(call.args), call.db) for call in calls]
-    return msgpack.packb((asked, rows, now, dict(watched)))
+    return msgpack.packb((asked, _plain_rows(seen), now, dict(watched)))
 
 
 def decode_calls(
     data: bytes,
 ) -> tuple[list[Call], dict[bytes, ReadRow], float, dict[bytes, int]]:
     asked, rows, now, watched = msgpack.unpackb(data, strict_map_key=False)
-    seen = {name: A_FILE if row is None else ReadRow(*row) for name, row in rows.items()}
-    return [Call(*call) for call in asked], seen, now, watched
+    return [Call(*call) for call in asked], _read_rows(rows), now, watched
+
+
+def encode_row_request(names: Iterable[bytes]) -> bytes:
+    return ROW_REQUEST + msgpack.packb(list(names))
+
+
+def decode_row_request(data: bytes) -> list[bytes]:
+    return list(msgpack.unpackb(data[1:]))
+
+
+def encode_rows(rows: Mapping[bytes, ReadRow]) -> bytes:
+    return msgpack.packb(_plain_rows(rows))
+
+
+def decode_rows(data: bytes) -> dict[bytes, ReadRow]:
+    return _read_rows(msgpack.unpackb(data, strict_map_key=False))
+
+
+def _plain_rows(rows: Mapping[bytes, ReadRow]) -> dict[bytes, Any]:
+    return {name: None if row is A_FILE else row[:3] for name, row in rows.items()}
+
+
+def _read_rows(rows: Mapping[bytes, Any]) -> dict[bytes, ReadRow]:
+    return {name: A_FILE if row is None else ReadRow(*row) for name, row in rows.items()}
 
 
 def encode_result(ran: RunResult) -> bytes:

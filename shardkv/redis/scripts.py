@@ -4,7 +4,8 @@ Scripts run in a separate process that receives the rows they need. A script tha
 exhausts memory can therefore be killed without having changed anything.
 
 A worker runs a whole transaction, as `executor.py` does for commands without scripts. It receives
-the commands and the rows that were read, and returns the replies, version checks and writes.
+the commands and the rows that were read, requests any other rows that a script turns out to need,
+and returns the replies, version checks and writes.
 
 A worker only ever serves one user. A script that exploited a bug in the interpreter could persist
 in its process and read or alter later runs, so those runs must not belong to another user.
@@ -15,21 +16,34 @@ import hashlib
 import os
 import sys
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from importlib.util import find_spec
-from typing import Final
+from typing import Final, TypeAlias
 
 from shardkv.limits import MIB
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow, RunResult
-from shardkv.redis.script_frames import HEAD, decode_result, encode_calls
+from shardkv.redis.script_frames import (
+    HEAD,
+    ROW_REQUEST,
+    decode_result,
+    decode_row_request,
+    encode_calls,
+    encode_rows,
+)
 from shardkv.settings import sources
 
 SECONDS_MAX: Final = 5.0
-"""Time limit for a script, including the other commands in its transaction."""
+"""Time limit for a script, including the other commands in its transaction.
+
+Time that the script spends waiting for rows does not count.
+"""
 AT_ONCE_MAX: Final = 2
 """Number of workers that run concurrently, so that one slow script does not block the others."""
+BUSY_MAX: Final = 8
+"""Maximum number of workers that are running a script or waiting for its rows."""
 IDLE_MAX: Final = 16
 """Maximum number of idle workers across all users. The least recently used one is stopped."""
 RUNS_MAX: Final = 20_000
@@ -46,6 +60,9 @@ DISABLED: Final = (
 )
 SCRIPTS: Final = frozenset({"eval", "eval_ro", "evalsha", "evalsha_ro", "script"})
 _INHERITED: Final = ("LD_LIBRARY_PATH", "PYTHONHOME")
+
+Load: TypeAlias = Callable[[Sequence[bytes]], Awaitable[Mapping[bytes, ReadRow]]]
+"""Reads the rows that a script requests."""
 
 
 class Scripts:
@@ -67,6 +84,7 @@ class Scripts:
         seen: Mapping[bytes, ReadRow],
         now: float,
         watched: Mapping[bytes, int],
+        load: Load,
     ) -> RunResult:
         """Run commands on these rows in a worker process.
 
@@ -74,7 +92,7 @@ class Scripts:
             ErrorReply: The commands took too long, or cannot run as one transaction.
         """
         request = encode_calls([self._resolve_hash(call) for call in calls], seen, now, watched)
-        return decode_result(await self._helpers.ask(self._user, request))
+        return decode_result(await self._helpers.ask(self._user, request, load))
 
     def _resolve_hash(self, call: Call) -> Call:
         """Update the script cache for a command, and replace a script's hash with its source."""
@@ -139,20 +157,45 @@ class ScriptWorkerPool:
         self._enabled = enabled
         self._idle: list[_ScriptWorker] = []  # Least recently used first.
         self._places = asyncio.Semaphore(AT_ONCE_MAX)
+        self._busy = asyncio.Semaphore(BUSY_MAX)
 
-    async def ask(self, user: _User, request: bytes) -> bytes:
-        """Send a request to one of the user's workers and return its response.
+    async def ask(self, user: _User, request: bytes, load: Load) -> bytes:
+        """Send a request to one of the user's workers and return its result.
+
+        Any exception of `load` ends the run and is passed on.
 
         Raises:
             ErrorReply: Scripts are unavailable, or this one exceeded a limit.
         """
         if not self._enabled:
             raise ErrorReply(f"ERR {DISABLED}")
-        async with self._places:
+        async with self._busy:
             helper = self._take_idle(user) or await _ScriptWorker.started(user)
+            helper.runs += 1
+            helper.seconds_left = SECONDS_MAX
             try:
-                async with asyncio.timeout(SECONDS_MAX):
-                    answer = await helper.ask(request)
+                answer = await self._resume(helper, request)
+                while answer.startswith(ROW_REQUEST):
+                    try:
+                        rows = await load(decode_row_request(answer))
+                    except Exception:
+                        # Without its rows the run ends, which is cheaper than a new process.
+                        with suppress(ErrorReply):
+                            await self._resume(helper, encode_rows({}))
+                        raise
+                    answer = await self._resume(helper, encode_rows(rows))
+            finally:
+                await self._put_back(helper)
+        return answer
+
+    async def _resume(self, helper: "_ScriptWorker", message: bytes) -> bytes:
+        """Let a worker run until it requests rows or finishes, and return its message."""
+        async with self._places:
+            time = asyncio.get_running_loop().time
+            deadline = time() + helper.seconds_left
+            try:
+                async with asyncio.timeout_at(deadline):
+                    return await helper.ask(message)
             except TimeoutError:
                 raise ErrorReply(
                     f"ERR script exceeded the time limit of {SECONDS_MAX:.0f} seconds; no "
@@ -163,8 +206,7 @@ class ScriptWorkerPool:
                     "ERR script exceeded the memory limit; no changes were made"
                 ) from None
             finally:
-                await self._put_back(helper)
-        return answer
+                helper.seconds_left = deadline - time()
 
     def _take_idle(self, user: _User) -> "_ScriptWorker | None":
         for helper in reversed(self._idle):
@@ -202,6 +244,7 @@ class _ScriptWorker:
         self.user: Final = user
         self.is_idle = True
         self.runs = 0
+        self.seconds_left = SECONDS_MAX
 
     @classmethod
     async def started(cls, user: _User) -> "_ScriptWorker":
@@ -234,13 +277,12 @@ class _ScriptWorker:
 
     async def ask(self, request: bytes) -> bytes:
         self.is_idle = False
-        self.runs += 1
         self._to.write(HEAD.pack(len(request)))
         self._to.write(request)
         await self._to.drain()
         (size,) = HEAD.unpack(await self._from.readexactly(HEAD.size))
         answer = await self._from.readexactly(size)
-        self.is_idle = True
+        self.is_idle = not answer.startswith(ROW_REQUEST)
         return answer
 
     async def kill(self) -> None:

@@ -3,15 +3,17 @@
 A command accesses any key with `Rows.get`. If the key has not been read yet, it is recorded in
 `missing` and the run is aborted. The loop in `executor.py` then reads it and reruns all commands on
 a fresh `Rows`. Commands may therefore modify values in place, and need not declare their keys in
-advance.
+advance. A script is too expensive to rerun, so its `Rows` has a loader that reads the key instead.
+Every miss goes through `Rows.require`.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from enum import Enum, auto
 from functools import cached_property
 from random import Random
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import msgpack
 
@@ -69,6 +71,13 @@ class ReadRow(NamedTuple):
 UNREAD: Final = ReadRow(None, None, None)
 A_FILE: Final = ReadRow(b"", None, None)
 """Placeholder for a file. No command operates on files, so their content is never read."""
+Loader: TypeAlias = Callable[[Sequence[bytes]], object]
+"""Adds the rows of these store keys to the read set. A key that it leaves out ends the run."""
+
+
+def is_loaded(row: ReadRow | None) -> bool:
+    """Return whether an entry of a read set holds what the store has at its key."""
+    return row is not None and (row.version is not None or row.data is not None)
 
 
 class RunResult(NamedTuple):
@@ -103,6 +112,7 @@ class Rows:
         seen: The rows that have been read, by store key.
         now: The current time in seconds since the epoch.
         at_hand: Returns cached list segments, which need not be read.
+        load: Adds missing rows to `seen` during the run. Without it, a miss ends the run.
 
     Attributes:
         db: The database of the current command.
@@ -115,6 +125,7 @@ class Rows:
         seen: Mapping[bytes, ReadRow],
         now: float,
         at_hand: Callable[[bytes], ReadRow | None] = lambda name: None,
+        load: Loader | None = None,
     ) -> None:
         self.now = now
         self.db = 0
@@ -123,6 +134,7 @@ class Rows:
         self.is_whole = False
         self._seen = seen
         self._cached_rows = at_hand
+        self._load = load
         # The lists that had an owner record when they were read.
         self._long: dict[bytes, List] = {}
         self._kept: dict[bytes, CachedRow | None] = {}
@@ -149,6 +161,23 @@ class Rows:
         self._touched = {}
         self._is_loose = is_loose
 
+    def require(self, names: Iterable[bytes]) -> None:
+        """Return once all these store keys are in the read set.
+
+        The loader, if there is one, reads the absent keys in one round trip. Rows that were read at
+        different times may be inconsistent, which the version checks of the commit detect.
+
+        Raises:
+            RowNotLoaded: Some keys have not been read. They are recorded in `missing`.
+        """
+        absent = [name for name in names if not is_loaded(self._seen.get(name))]
+        if absent and self._load is not None and not self.missing:
+            self._load(list(dict.fromkeys(absent)))
+            absent = [name for name in absent if not is_loaded(self._seen.get(name))]
+        if absent:
+            self.missing.update(dict.fromkeys(absent))
+            raise RowNotLoaded
+
     def get(self, key: bytes, db: int | None = None) -> CachedRow | None:
         """Return the key's value and expiry time, or None if it does not exist.
 
@@ -163,11 +192,11 @@ class Rows:
         if name in self._kept:
             return self._kept[name]
         seen = self._seen.get(name)
+        if seen is None or seen.version is None:
+            self.require((name,))
+            seen = self._seen[name]
         if seen is A_FILE:
             raise ErrorReply(WRONG_TYPE)
-        if seen is None or seen.version is None:
-            self.missing[name] = None
-            raise RowNotLoaded
         kept: CachedRow | None = None
         if seen.data is not None and (seen.ends is None or seen.ends > self.now):
             kept = CachedRow(self._value(name, seen), seen.ends)
@@ -191,11 +220,11 @@ class Rows:
         self, home: bytes, spans: Sequence[Span], nearby: Sequence[Span]
     ) -> list[list[bytes]]:
         """Return the items of these spans. See `List.fetch`."""
-        pieces = [self._piece(piece_name(home, span.number)) for span in spans]
-        if self.missing:
-            for span in nearby:
-                self._piece(piece_name(home, span.number))
-            raise RowNotLoaded
+        names = [piece_name(home, span.number) for span in spans]
+        if absent := self._absent_pieces(names):
+            ahead = [piece_name(home, span.number) for span in nearby]
+            self.require(absent + self._absent_pieces(ahead))
+        pieces = [self._piece(name) for name in names]
         found = []
         for span, piece in zip(spans, pieces, strict=True):
             if not isinstance(piece, List) or piece.home or len(piece) < span.stop:
@@ -205,8 +234,13 @@ class Rows:
             found.append(piece.read(span.start, span.stop))
         return found
 
+    def _absent_pieces(self, names: Iterable[bytes]) -> list[bytes]:
+        return [
+            name for name in names if name not in self._seen and self._cached_rows(name) is None
+        ]
+
     def _piece(self, name: bytes) -> Any:
-        """Return the value at a segment's key, or None after recording it in `missing`."""
+        """Return the value of a segment that has been read or is cached."""
         if (kept := self._kept.get(name)) is not None:
             return kept.value
         if name in self._seen:
@@ -214,8 +248,6 @@ class Rows:
             kept = self._kept[name] = CachedRow(row.value or decode_value(row.data or b""), None)
             return kept.value
         known = self._cached_rows(name)
-        if known is None:
-            self.missing[name] = None
         return known and known.value
 
     def text(self, key: bytes) -> bytes | None:
@@ -258,12 +290,9 @@ class Rows:
         the same prefix, to which `executor.py` appends a stamp.
         """
         prefix = prefix_of(channel)
-        seen = self._seen.get(prefix)
-        if seen is None:
-            self.missing[prefix] = None
-            raise RowNotLoaded
+        self.require((prefix,))
         self._published.append(Put(prefix, stored(text), None, MESSAGE_SECONDS))
-        return int(seen.data or 0)
+        return int(self._seen[prefix].data or 0)
 
     def listed(self, command: str, args: Sequence[bytes]) -> Reply:
         """Return the result of `KEYS` or a similar command.
@@ -275,11 +304,8 @@ class Rows:
             ErrorReply: The command failed.
         """
         name = LISTINGS + msgpack.packb((command, self.db, args))
-        seen = self._seen.get(name)
-        if seen is None:
-            self.missing[name] = None
-            raise RowNotLoaded
-        answer = msgpack.unpackb(seen.data or b"")
+        self.require((name,))
+        answer = msgpack.unpackb(self._seen[name].data or b"")
         if isinstance(answer, str):
             raise ErrorReply(answer)
         return answer
@@ -297,13 +323,8 @@ class Rows:
         Raises:
             RowNotLoaded: Some keys have not been read.
         """
-        for key in keys:
-            name = store_key(key, self.db)
-            seen = self._seen.get(name, UNREAD)
-            if name not in self._kept and seen is not A_FILE and seen.version is None:
-                self.missing[name] = None
-        if self.missing:
-            raise RowNotLoaded
+        names = [store_key(key, self.db) for key in keys]
+        self.require([name for name in names if name not in self._kept])
 
     def put(
         self, key: bytes, value: Any, ends: float | Keep | None = None, db: int | None = None
@@ -353,9 +374,11 @@ class Rows:
         Raises:
             ErrorReply: A value to be written is invalid or too long.
         """
-        if self.missing:
-            return RunResult([], tuple(self.missing))
-        return RunResult(answers, (), self.is_whole, *self.commit(watched), self)
+        if not self.missing:
+            with suppress(RowNotLoaded):  # Computing the writes may require more segments.
+                checks, writes = self.commit(watched)
+                return RunResult(answers, (), self.is_whole, checks, writes, self)
+        return RunResult([], tuple(self.missing))
 
     def commit(self, watched: Mapping[bytes, int]) -> tuple[list[Version], list[Written]]:
         """Return the version checks and writes to commit.

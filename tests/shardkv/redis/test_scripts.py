@@ -26,8 +26,12 @@ def evaluated(store: Keys, script: str, *args: str, keys: int = 0) -> str:
     return told(store.ask(b"EVAL", script.encode(), b"%d" % keys, *map(str.encode, args)))
 
 
+async def no_rows(names: object) -> Any:
+    raise AssertionError(f"unexpected request for {names}")
+
+
 async def run_script(user: scripts.Scripts) -> None:
-    await user.run([Call("eval", [b"return 1", b"0"], 0)], {}, 0.0, {})
+    await user.run([Call("eval", [b"return 1", b"0"], 0)], {}, 0.0, {}, no_rows)
 
 
 @pytest.mark.parametrize(
