@@ -93,6 +93,7 @@ EDGE: Final = (
     "shardkv/client/wall_clock.py",
     "shardkv/http/server.py",
     "shardkv/redis/gateway.py",
+    "shardkv/redis/script_lookahead.py",
     "shardkv/node/embedded.py",
     "shardkv/node/open_files.py",
     "simulator/cli.py",

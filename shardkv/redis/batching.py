@@ -7,6 +7,8 @@ other.
 
 Any order within a round is linearizable, because all its commands were received before it read
 anything, and none gets a reply before it completes.
+
+Scripts queue in the same lanes, but form rounds of their own, which run in a worker process.
 """
 
 import asyncio
@@ -25,6 +27,8 @@ from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.scripts import SCRIPTS
 
 ROUND_COMMANDS_MAX: Final = 512
+ROUND_SCRIPTS_MAX: Final = 64
+"""Maximum number of commands in a round of scripts."""
 ROUND_KEYS_MAX: Final = 256
 ROUND_BYTES_MAX: Final = 256 * KIB
 """Maximum total size of a round's arguments. The appended effects must fit into one value."""
@@ -48,6 +52,7 @@ class Request:
     ) -> None:
         self.calls, self.is_whole, self.ticket, self.is_wanted = calls, is_whole, ticket, is_wanted
         self.names = names_of(calls)
+        self.has_scripts = any(call.name in SCRIPTS for call in calls)
         self.size = sum([len(arg) for call in calls for arg in call.args])
         self.answers: asyncio.Future[list[Reply] | None]
         self.answers = asyncio.get_running_loop().create_future()
@@ -83,11 +88,10 @@ class CommandBatcher:
         self, calls: Sequence[Call], watched: Mapping[bytes, int] | None = None
     ) -> list[Reply] | None:
         """See `CommandExecutor.run`."""
-        # These could fail the whole round, so they run alone.
-        if watched or any(call.name in SCRIPTS for call in calls):
+        if watched:  # A changed key would fail the whole round.
             return await self.runner.run(calls, watched)
         request = Request(calls, is_whole=watched is not None)
-        writes = any(call.command.flags == "write" for call in calls)
+        writes = request.has_scripts or any(call.command.flags == "write" for call in calls)
         if not request.names or (len(request.names) > 1 and not writes):
             return await self.runner.run(calls, watched)
         return await self.join(request)
@@ -171,22 +175,35 @@ class CommandBatcher:
 def _fill(some: list[Request], lane: deque[Request], is_whole: bool) -> None:
     """Move requests from `lane` to `some` while they fit into one transaction.
 
-    If `some` is empty, the first request is moved regardless of its size.
+    If `some` is empty, the first request is moved regardless of its size. Requests that need
+    another kind of round stay at the front of the lane.
 
     Args:
         is_whole: Whether the round reads a consistent snapshot, or can still be made to.
     """
     if not lane:
         return
+    if not some:
+        some.append(lane.popleft())
+    has_scripts = some[0].has_scripts
+    # Only a `MULTI` lets a script list keys without seeing earlier writes, so it shares no round.
+    if has_scripts and some[0].is_whole:
+        return
+    count_max = ROUND_SCRIPTS_MAX if has_scripts else ROUND_COMMANDS_MAX
     names = {name for each in some for name in each.names}
     count, size = sum([len(each.calls) for each in some]), sum([each.size for each in some])
-    while lane and (is_whole or not lane[0].is_whole):
+    passed: list[Request] = []
+    while lane and len(passed) < ROUND_COMMANDS_MAX:
+        if lane[0].has_scripts != has_scripts or (has_scripts and lane[0].is_whole):
+            passed.append(lane.popleft())
+            continue
         count, size = count + len(lane[0].calls), size + lane[0].size
         names.update(lane[0].names)
-        is_full = count > ROUND_COMMANDS_MAX or size > ROUND_BYTES_MAX
-        if some and (is_full or len(names) > ROUND_KEYS_MAX):
+        is_full = count > count_max or size > ROUND_BYTES_MAX or len(names) > ROUND_KEYS_MAX
+        if is_full or (lane[0].is_whole and not is_whole):
             break
         some.append(lane.popleft())
+    lane.extendleft(reversed(passed))
 
 
 def _in_order(some: list[Request]) -> list[Request]:

@@ -45,6 +45,7 @@ from shardkv.redis.data.rows import (
     RunResult,
     store_key,
 )
+from shardkv.redis.script_rows import ScriptRows
 from shardkv.redis.scripts import SCRIPTS, Scripts
 from shardkv.redis.value_cache import FRESH_SECONDS, ValueCache
 from shardkv.transactions import Done, Version, Written
@@ -126,6 +127,7 @@ class CommandExecutor:
         seen: dict[bytes, ReadRow] = {}
         trials, knocked = self._kv.trials(None), self._time()
         unsure = self._cached_rows(calls) if not watched else {}
+        has_run = False
         try:
             while True:
                 seen.update(unsure)
@@ -133,7 +135,11 @@ class CommandExecutor:
                 self._count_audiences(calls, seen)
                 refusal: ErrorReply | None = None
                 if any(call.name in SCRIPTS for call in calls):
-                    ran, refusal = await self._run_scripts(calls, seen, watched, trials)
+                    started = self._time()
+                    ran, refusal = await self._run_scripts(calls, seen, watched)
+                    if not has_run:  # Scripts have their own time limit, but retries do not.
+                        trials.extend(self._time() - started)
+                    has_run = True
                 else:
                     ran = self._ran(calls, seen, watched)
                 if ran.missing:
@@ -257,7 +263,6 @@ class CommandExecutor:
         calls: Sequence[Call],
         seen: dict[bytes, ReadRow],
         watched: Mapping[bytes, int] | None,
-        trials: RetryPolicy,
     ) -> tuple[RunResult, ErrorReply | None]:
         """Run the commands in a worker process, which adds the rows that it needs to `seen`.
 
@@ -266,27 +271,25 @@ class CommandExecutor:
             because its rows were inconsistent, so the result of a refused run checks their
             versions, and the error stands only if those checks pass.
         """
-
-        async def load(names: Sequence[bytes]) -> dict[bytes, ReadRow]:
-            _check_count([*seen, *[name for name in names if name not in seen]])
-            if watched is None and len(calls) > 1 and any(n.startswith(LISTINGS) for n in names):
-                # These commands were only pipelined together, and the listing must include the
-                # writes of the earlier ones.
-                raise ErrorReply("ERR a script that lists keys cannot be batched")
-            await self._read(names, seen, trials)
-            return {name: seen[name] for name in names}
-
+        is_batch = watched is None and len(calls) > 1
+        source = ScriptRows(
+            seen,
+            lambda names, into: self._read(names, into, self._kv.trials(None)),
+            ROWS_BYTES_MAX,
+            may_list=not is_batch,
+        )
         try:
-            return await self._scripts.run(calls, seen, self._clock(), watched or {}, load), None
+            ran = await self._scripts.run(
+                calls, seen, self._clock(), watched or {}, source.load, is_batch=is_batch
+            )
         except ErrorReply as refusal:
-            checks = [
-                Version(name, row.version)
-                for name, row in seen.items()
-                if row.version is not None and not is_piece(name)
-            ]
-            if not checks or len(checks) > TRANSACTION_OPERATIONS_MAX:
+            if is_batch:  # The commands are retried separately, so no client sees this error.
+                raise
+            checks = source.checks[:TRANSACTION_OPERATIONS_MAX]
+            if not checks:
                 raise
             return RunResult([], is_whole=True, checks=checks), refusal
+        return ran, None
 
     def _ran(
         self,
@@ -483,15 +486,6 @@ def _was_created(watched: Mapping[bytes, int], seen: Mapping[bytes, ReadRow]) ->
     derived from the temporary value would be committed.
     """
     return any(not version and seen.get(name, UNREAD).version for name, version in watched.items())
-
-
-def _check_count(seen: Sequence[bytes]) -> None:
-    """Raise `ErrorReply` if a script has read more keys than one commit can validate."""
-    limit = TRANSACTION_OPERATIONS_MAX
-    if len(seen) > limit and sum([not is_piece(name) for name in seen]) > limit:
-        raise ErrorReply(
-            f"ERR transaction too large: the limit is {TRANSACTION_OPERATIONS_MAX} keys"
-        )
 
 
 def _contended(checks: Sequence[Version], writes: Sequence[Written]) -> list[bytes]:

@@ -5,8 +5,8 @@ of row requests, each of which the gateway answers with rows, and then with the 
 """
 
 import struct
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -22,6 +22,13 @@ ROW_REQUEST: Final = b"\xc1"
 """First byte of a row request. No MessagePack value, and thus no result, starts with it."""
 _WRITES: Final = {Put: 0, Append: 1, Delete: 2}
 _KEEP: Final = "keep"
+
+
+class RowRequest(NamedTuple):
+    """The store keys that a script is waiting for, and those that it will probably need next."""
+
+    needed: Sequence[bytes]
+    guessed: Sequence[bytes] = ()
 
 
 def encode_calls(
@@ -41,12 +48,12 @@ def decode_calls(
     return [Call(*call) for call in asked], _read_rows(rows), now, watched
 
 
-def encode_row_request(names: Iterable[bytes]) -> bytes:
-    return ROW_REQUEST + msgpack.packb(list(names))
+def encode_row_request(request: RowRequest) -> bytes:
+    return ROW_REQUEST + msgpack.packb(request)
 
 
-def decode_row_request(data: bytes) -> list[bytes]:
-    return list(msgpack.unpackb(data[1:]))
+def decode_row_request(data: bytes) -> RowRequest:
+    return RowRequest(*msgpack.unpackb(data[1:]))
 
 
 def encode_rows(rows: Mapping[bytes, ReadRow]) -> bytes:

@@ -1,28 +1,39 @@
-"""Entry point of a script worker process, which `scripts.py` starts, calls and kills."""
+"""Entry point of a script worker process, which `scripts.py` starts, calls and kills.
+
+The worker caches decoded values between runs, all of which belong to one user. It reuses a value
+only if the gateway has sent exactly the bytes that the value stands for, or if the value is an
+immutable segment.
+"""
 
 import os
 import resource
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from shardkv.limits import MIB
+from shardkv.limits import MIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands import lua  # Import eagerly, so that startup fails if Lua is missing.
+from shardkv.redis.data.list_segments import is_piece
 from shardkv.redis.data.replies import ErrorReply
-from shardkv.redis.data.rows import Rows
+from shardkv.redis.data.rows import ReadRow, Rows, RunResult
 from shardkv.redis.executor import execute_calls
 from shardkv.redis.script_frames import (
     HEAD,
+    RowRequest,
     decode_calls,
     decode_rows,
     encode_refusal,
     encode_result,
     encode_row_request,
 )
+from shardkv.redis.script_lookahead import Lookahead
+from shardkv.redis.value_cache import ValueCache
 
 MEMORY_BYTES_MAX: Final = 1024 * MIB
 """Address space limit, which covers the libraries and the values and replies of a run."""
+CACHE_BYTES_MAX: Final = 16 * MIB
+ABSENT: Final = ReadRow(None, 0, None)
 
 
 def main() -> None:
@@ -31,9 +42,10 @@ def main() -> None:
         resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
     sys.stdout.buffer.write(b"!")
     sys.stdout.buffer.flush()
+    cache = ValueCache(CACHE_BYTES_MAX)
     while True:
         lua.prepare()
-        _send(run_request(_receive()))
+        _send(ScriptRun(_receive(), cache).result())
 
 
 def _send(message: bytes) -> None:
@@ -49,18 +61,70 @@ def _receive() -> bytes:
     return sys.stdin.buffer.read(*HEAD.unpack(head))
 
 
-def run_request(request: bytes) -> bytes:
-    calls, seen, now, watched = decode_calls(request)
+class ScriptRun:
+    """One run of the commands in a message from the gateway."""
 
-    def load(names: Sequence[bytes]) -> None:
-        _send(encode_row_request(names))
-        seen.update(decode_rows(_receive()))
+    def __init__(self, request: bytes, cache: ValueCache) -> None:
+        self._calls, given, now, self._watched = decode_calls(request)
+        self._cache = cache
+        self._seen: dict[bytes, ReadRow] = {}
+        self._add(given)
+        self._rows = Rows(self._seen, now, cache.piece, self._load)
+        self._lookahead = Lookahead()
+        self._refusal: ErrorReply | None = None
 
-    rows = Rows(seen, now, load=load)
-    try:
-        return encode_result(rows.ran(execute_calls(calls, rows), watched))
-    except ErrorReply as refused:
-        return encode_refusal(refused)
+    def result(self) -> bytes:
+        """Run the commands, and return the encoded result or refusal."""
+        rows = self._rows
+        try:
+            answers = execute_calls(self._calls, rows)
+            self._lookahead.finish()
+            ran = rows.ran(answers, self._watched)
+            if self._refusal is not None:
+                raise self._refusal
+            # A key that was declared or guessed but never used cannot have affected the result.
+            checks = [c for c in ran.checks if c.key in rows.used or c.key in self._watched]
+            encoded = encode_result(ran._replace(checks=checks))
+        except ErrorReply as refused:
+            return encode_refusal(refused)
+        finally:
+            self._lookahead.finish()
+        if not ran.missing:
+            self._cache_values(ran)
+        return encoded
+
+    def _load(self, names: Sequence[bytes]) -> None:
+        used, limit = self._rows.used, TRANSACTION_OPERATIONS_MAX
+        if len(used) >= limit and len({n for n in (*used, *names) if not is_piece(n)}) > limit:
+            self._refusal = ErrorReply(f"ERR transaction too large: the limit is {limit} keys")
+            return
+        lookahead = self._lookahead
+        guessed = [] if lookahead.is_child else lookahead.missed(len(used))
+        if lookahead.is_child:
+            lookahead.report(names)
+            self._seen.update(dict.fromkeys(names, ABSENT))
+        else:
+            _send(encode_row_request(RowRequest(names, guessed)))
+            self._add(decode_rows(_receive()))
+
+    def _add(self, rows: Mapping[bytes, ReadRow]) -> None:
+        """Add rows to the read set, with their decoded values if those are cached."""
+        for name, row in rows.items():
+            known = self._cache.take(name)
+            if known is not None and known.row.data == row.data:
+                row = known.row._replace(version=row.version, ends=row.ends)
+            self._seen[name] = row
+
+    def _cache_values(self, ran: RunResult) -> None:
+        """Cache the values as they will be stored if the commit succeeds."""
+        rows = self._rows
+        unused = {name: row for name, row in self._seen.items() if name not in rows.used}
+        self._cache.keep_all(unused, rows.now)
+        # If the commit fails, another writer may give new segments the same keys.
+        if any(isinstance(write.key, bytes) and is_piece(write.key) for write in ran.writes):
+            self._cache.keep_all(rows.read, rows.now)
+        else:
+            self._cache.keep_all(rows.left(ran.writes, [0] * len(ran.writes)), rows.now)
 
 
 if __name__ == "__main__":

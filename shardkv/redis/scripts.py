@@ -28,6 +28,7 @@ from shardkv.redis.data.rows import ReadRow, RunResult
 from shardkv.redis.script_frames import (
     HEAD,
     ROW_REQUEST,
+    RowRequest,
     decode_result,
     decode_row_request,
     encode_calls,
@@ -40,6 +41,9 @@ SECONDS_MAX: Final = 5.0
 
 Time that the script spends waiting for rows does not count.
 """
+BATCH_SECONDS: Final = 0.5
+BATCH_SECONDS_PER_COMMAND: Final = 0.02
+"""Commands that are only batched share a shorter limit. If they exceed it, they run separately."""
 AT_ONCE_MAX: Final = 2
 """Number of workers that run concurrently, so that one slow script does not block the others."""
 BUSY_MAX: Final = 8
@@ -61,7 +65,7 @@ DISABLED: Final = (
 SCRIPTS: Final = frozenset({"eval", "eval_ro", "evalsha", "evalsha_ro", "script"})
 _INHERITED: Final = ("LD_LIBRARY_PATH", "PYTHONHOME")
 
-Load: TypeAlias = Callable[[Sequence[bytes]], Awaitable[Mapping[bytes, ReadRow]]]
+Load: TypeAlias = Callable[[RowRequest], Awaitable[Mapping[bytes, ReadRow]]]
 """Reads the rows that a script requests."""
 
 
@@ -85,14 +89,22 @@ class Scripts:
         now: float,
         watched: Mapping[bytes, int],
         load: Load,
+        *,
+        is_batch: bool = False,
     ) -> RunResult:
         """Run commands on these rows in a worker process.
+
+        Args:
+            is_batch: Whether the caller runs the commands separately if they fail together.
 
         Raises:
             ErrorReply: The commands took too long, or cannot run as one transaction.
         """
         request = encode_calls([self._resolve_hash(call) for call in calls], seen, now, watched)
-        return decode_result(await self._helpers.ask(self._user, request, load))
+        seconds = SECONDS_MAX
+        if is_batch:
+            seconds = min(seconds, BATCH_SECONDS + BATCH_SECONDS_PER_COMMAND * len(calls))
+        return decode_result(await self._helpers.ask(self._user, request, load, seconds))
 
     def _resolve_hash(self, call: Call) -> Call:
         """Update the script cache for a command, and replace a script's hash with its source."""
@@ -159,7 +171,7 @@ class ScriptWorkerPool:
         self._places = asyncio.Semaphore(AT_ONCE_MAX)
         self._busy = asyncio.Semaphore(BUSY_MAX)
 
-    async def ask(self, user: _User, request: bytes, load: Load) -> bytes:
+    async def ask(self, user: _User, request: bytes, load: Load, seconds: float) -> bytes:
         """Send a request to one of the user's workers and return its result.
 
         Any exception of `load` ends the run and is passed on.
@@ -172,7 +184,7 @@ class ScriptWorkerPool:
         async with self._busy:
             helper = self._take_idle(user) or await _ScriptWorker.started(user)
             helper.runs += 1
-            helper.seconds_left = SECONDS_MAX
+            helper.seconds_left = seconds
             try:
                 answer = await self._resume(helper, request)
                 while answer.startswith(ROW_REQUEST):

@@ -122,6 +122,10 @@ class RetryPolicy:
         """
         return max(0.05, self._deadline - self._clock())
 
+    def extend(self, seconds: float) -> None:
+        """Move the deadline, to exclude work that has its own time limit."""
+        self._deadline += seconds
+
     def pause(self) -> float:
         """Return the backoff before the next attempt.
 

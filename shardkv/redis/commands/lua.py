@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 from lupa.lua51 import LuaError, LuaRuntime, lua_type
 from msgpack import UnpackException
 
-from shardkv.limits import MIB
+from shardkv.limits import KIB, MIB
 from shardkv.redis.commands.arguments import Args, integer
 from shardkv.redis.commands.blocking import WouldBlock
 from shardkv.redis.commands.keys import database
@@ -35,6 +35,8 @@ from shardkv.redis.data.replies import (
 from shardkv.redis.data.rows import RowNotLoaded, Rows
 
 MEMORY_BYTES_MAX: Final = 64 * MIB
+CACHED_SCRIPTS_MAX: Final = 128
+CACHED_SCRIPT_BYTES_MAX: Final = 128 * KIB
 DEPTH_MAX: Final = 100
 """Maximum nesting depth of a table that is passed out of the interpreter."""
 PRECOMPILED: Final = b"\x1b"
@@ -216,6 +218,8 @@ def eval_script(rows: Rows, args: Args, find: Find, *, may_write: bool) -> Reply
 
 
 _ready: Final[list["Interpreter"]] = []
+_bytecode: Final[dict[tuple[bytes, bytes], bytes]] = {}
+"""The compiler's output by chunk name and source, oldest first. No client can supply bytecode."""
 
 
 def prepare() -> None:
@@ -245,6 +249,7 @@ class Interpreter:
             unpack_returned_tuples=True,
             max_memory=MEMORY_BYTES_MAX,
         )
+        self._dump = lua.eval(b"string.dump")
         self._is_same = lua.eval(b"rawequal")
         self._text_of = lua.eval(b"tostring")
         self._null = lua.eval(b"newproxy()")
@@ -262,8 +267,8 @@ class Interpreter:
             )
             for library, functions in LIBRARIES.items()
         }
-        self._run = lua.execute(
-            PRELUDE, lua.table_from(host), lua.table_from(libraries), self._null, VERSION.encode()
+        self._run = self._load(PRELUDE, b"=prelude")(
+            lua.table_from(host), lua.table_from(libraries), self._null, VERSION.encode()
         )
 
     def run(self, rows: Rows, args: Args, find: Find, may_write: bool) -> Reply:
@@ -275,7 +280,6 @@ class Interpreter:
         if count > len(words) - 1:
             raise ErrorReply("ERR Number of keys can't be greater than number of args")
         keys, rest = words[1 : count + 1], words[count + 1 :]
-        rows.expect(keys)
         self._rows, self._find, self._may_write = rows, find, may_write
         tables = self._lua.table_from(keys), self._lua.table_from(rest)
         is_done, found = self._run(self.compiled(text), *tables, rows.rng.getrandbits(31))
@@ -298,11 +302,23 @@ class Interpreter:
         if text[:1] == PRECOMPILED:
             raise ErrorReply("ERR Error compiling script: text expected")
         try:
-            return self._lua.compile(text, name=b"@user_script")
+            return self._load(text, b"@user_script")
         except LuaError as error:
             said = error.args[0] if error.args else b""
             shown = _shown(said) if isinstance(said, bytes) else str(said)
             raise ErrorReply(f"ERR Error compiling script (new function): {shown}") from None
+
+    def _load(self, text: bytes, name: bytes) -> Any:
+        """Return the function for a source text, which is compiled only on its first use."""
+        code = _bytecode.get((name, text))
+        if code is not None:
+            return self._lua.compile(code, name=name, mode=b"b")
+        function = self._lua.compile(text, name=name)
+        if len(text) <= CACHED_SCRIPT_BYTES_MAX:
+            if len(_bytecode) >= CACHED_SCRIPTS_MAX:
+                del _bytecode[next(iter(_bytecode))]
+            _bytecode[name, text] = self._dump(function)
+        return function
 
     def _flag(self, flag: bytes) -> None:
         name, _, flags = flag.partition(b"=")

@@ -7,7 +7,7 @@ advance. A script is too expensive to rerun, so its `Rows` has a loader that rea
 Every miss goes through `Rows.require`.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from enum import Enum, auto
@@ -148,6 +148,11 @@ class Rows:
     def rng(self) -> Random:
         """The RNG for commands that pick at random, seeded with the current time."""
         return Random(self.now)
+
+    @property
+    def used(self) -> Collection[bytes]:
+        """The store keys that commands have read or written so far."""
+        return self._kept.keys()
 
     def begin(
         self, db: int, *, is_loose: bool = False, look: BlockingAttempt = BlockingAttempt.ONLY

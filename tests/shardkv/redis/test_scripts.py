@@ -12,7 +12,7 @@ from redis import asyncio as redis
 from redis.exceptions import LockNotOwnedError, NoScriptError, ResponseError
 
 from shardkv import aio
-from shardkv.redis import executor, scripts
+from shardkv.redis import scripts
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.gateway import serving
@@ -126,11 +126,7 @@ def test_a_process_whose_client_goes_while_it_starts_is_ended(
 
 @pytest.mark.retryable
 @pytest.mark.release
-def test_a_script_ends_whatever_keys_it_makes_up(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(executor, "TRANSACTION_OPERATIONS_MAX", 10)
-
+def test_a_script_ends_whatever_keys_it_makes_up(tmp_path: Path) -> None:
     async def use() -> None:
         async with (
             aio.open(tmp_path / "store", shards=4) as kv,
