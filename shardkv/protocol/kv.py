@@ -360,7 +360,7 @@ def _transaction(row: object, method: str) -> Operation:
         if len(row) == 2 and row[1] is True:
             return GetTtl(key_of(row[0]))
         if method == KV_4 and len(row) == 3 and row[1] is row[2] is True:
-            return GetWithTtl(key_of(row[0]))
+            return _new(GetWithTtl, (key_of(row[0]), True, True))
     if type(row) is not bytes:
         raise BadFrame("a transaction operation must be an encoded command")
     command = decode(row)
@@ -436,12 +436,13 @@ def _result(row: Any) -> Result:
         left = None if row[2] is None else integer("remaining TTL", row[2])
         return TtlResult(Version(integer("version", row[1])), left, row[3])
     if number == _ROW_WITH_TTL and len(row) == 4:
-        version, value, left = row[1:]
-        return RowWithTtl(
+        _, version, value, left = row
+        fields = (
             None if value is None else octets("value", value, VALUE_BYTES_MAX),
-            Version(integer("version", version)),
+            integer("version", version),
             None if left is None else integer("remaining TTL", left),
         )
+        return _new(RowWithTtl, fields)
     if number == DENIED:
         return denied_of(row)
     code = _CODES.get(number)

@@ -53,16 +53,17 @@ from typing import Final, NamedTuple
 from raft.errors import NotLeader, RaftError
 from raft.host.background import start_background_task
 from raft.host.replica import Replica
+from raft.ports import Reader
 from raft.types import Term
 from shardctrler.types import ShardId
 from shardkv.limits import EXPIRE_KEYS_MAX, PROLONG_KEYS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import At, Command, Expire, Finish
-from shardkv.protocol.kv import Proposal, TtlResult
+from shardkv.protocol.kv import Proposal, RowWithTtl, TtlResult
 from shardkv.protocol.ttl_codec import timed_shards
 from shardkv.server.group_machine import GroupStateMachine
 from shardkv.statemachine.store_machine import StoreMachine
-from shardkv.statemachine.ttl import NEVER
+from shardkv.statemachine.ttl import NEVER, TtlEntry
 from shardkv.types import Answer, Code
 
 LOOK_SECONDS: Final = 0.25
@@ -153,6 +154,7 @@ class ShardClocks:
         return anchor.time + int((steady - anchor.steady) * 1000)
 
 
+_new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 log = logging.getLogger("shardkv.keeper")
 
 GRACE_SECONDS: Final = 5.0
@@ -377,11 +379,29 @@ class KeyExpirer:
         row, life = found
         lives = self._machine.lifetimes(shard)
         assert lives is not None, "the shard is served here"
-        any_ends = lives.first != NEVER
-        if life is None:
-            return TtlResult(row.version, None, any_ends)
+        left_ms = None if life is None else self._left_ms(shard, life)
+        return TtlResult(row.version, left_ms, lives.first != NEVER)
+
+    def row_with_ttl(self, rows: Reader, shard: ShardId, key: bytes) -> RowWithTtl | Answer:
+        """Like `left`, but also return the key's value."""
+        lives = self._machine.lifetimes(shard)
+        # Every TTL entry has an index row, and `first` is never later than the earliest of those.
+        if lives is not None and lives.first == NEVER:
+            plain = self._machine.get(rows, shard, key)
+            return plain if isinstance(plain, Answer) else _new(RowWithTtl, (*plain, None))
+        found = self._machine.row_with_ttl(rows, shard, key)
+        if isinstance(found, Answer):
+            return found
+        row, life = found
+        left_ms = None if life is None else self._left_ms(shard, life)
+        return _new(RowWithTtl, (*row, left_ms))
+
+    def _left_ms(self, shard: ShardId, life: TtlEntry) -> int:
+        """Return the remaining TTL. It is 0 for every key that `end_if_due` would expire."""
+        lives = self._machine.lifetimes(shard)
+        assert lives is not None, "the shard is served here"
         now = self._over(shard) if self._can_advance_time else lives.time
-        return TtlResult(row.version, min(max(life.due - now, 0), life.ttl), any_ends)
+        return min(max(life.due - now, 0), life.ttl)
 
     def passed(self, shard: ShardId, key: bytes) -> TtlElapsed | None:
         """Return how much of a key's TTL has elapsed, according to the applied state.
