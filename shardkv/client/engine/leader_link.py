@@ -14,7 +14,7 @@ from labrpc.transport import Address, Transport
 from raft.host.tracing import TRACES_MAX
 from raft.types import GroupId
 from shardkv.access.rules import from_rpc_refusal
-from shardkv.client.engine.link import FRAME_HEAD_BYTES, Link, Router
+from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, Router
 from shardkv.client.engine.operation import Pending
 from shardkv.errors import OF_A_TRANSACTION, OF_AN_OPERATION, InvalidArgument
 from shardkv.limits import FRAME_BYTES_MAX, KIB, RETRY_SECONDS
@@ -71,6 +71,8 @@ FRAME_OPERATIONS: Final = 256
 Nodes accept more, but pipelined smaller frames keep the client, leader and followers busy at the
 same time, whereas one large frame would occupy them in turn.
 """
+GATHER_ITERATIONS_MAX: Final = 8
+"""Maximum number of event loop iterations for which a frame waits while its queue keeps growing."""
 QUICK_RETRIES: Final = 16
 QUICK_RETRY_SECONDS: Final = 0.025
 """The first retries after the leader is lost wait at most this long each, about 0.2 s in total.
@@ -124,6 +126,8 @@ class LeaderLink(Link[Pending]):
         self._patience = CALL_SECONDS
         self._fit = FRAME_OPERATIONS  # Operations per frame whose values fit in one reply.
         self._frames = 0
+        self._gathered = 0  # The queue's length when `_is_gathering` last saw it grow.
+        self._gather_iterations = 0
         self._room = PAYLOAD_BYTES_MAX
         self._held_back = 0  # The number of batches that wait for free disk space.
 
@@ -154,11 +158,29 @@ class LeaderLink(Link[Pending]):
 
     def _flush(self) -> None:
         self._flushing = False
+        if self._queue and self._queue[-1].gathers and self._is_gathering():
+            self._kick()
+            return
+        self._gathered = self._gather_iterations = 0
         while self._queue and self._may_send():
             if batch := self._next_batch():
                 self._frames += 1
                 to = self._leader or self._members[self._turn % len(self._members)]
                 self._send(to, self._exchange(to, batch))
+
+    def _is_gathering(self) -> bool:
+        """Return whether an idle link should let the event loop poll its sockets once more.
+
+        A gateway's clients send their next requests one by one as they get their replies. If the
+        first of them started a frame, the others would need a second one. The link therefore sends
+        after the first iteration that adds no operation. It never waits for a timer.
+        """
+        queued = len(self._queue)
+        if self._frames or not self._gathered < queued < EAGER_OPERATIONS:
+            return False
+        self._gathered = queued
+        self._gather_iterations += 1
+        return self._gather_iterations <= GATHER_ITERATIONS_MAX
 
     def _may_send(self) -> bool:
         crowded = self._fit < FRAME_OPERATIONS

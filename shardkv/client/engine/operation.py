@@ -36,6 +36,7 @@ class Pending:
     __slots__ = (
         "doubtful",
         "future",
+        "gathers",
         "if_version",
         "in_flight",
         "key",
@@ -74,6 +75,8 @@ class Pending:
         self.session: Session | None = None
         self.seq = 0
         self.marks: ReadSession | None = None  # The read session to update with the result.
+        # Whether it came from one of many sockets, so that others are likely to follow at once.
+        self.gathers = False
         self.sent = 0  # Number of frames that have carried it.
         self.in_flight = False  # Whether one of those frames is in flight.
         # Whether an attempt may have reached a log without the client learning its outcome.

@@ -7,7 +7,7 @@ waits for a node that needs upgrading, or for a leader that has not established 
 
 import asyncio
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -15,6 +15,7 @@ from labrpc.errors import Refused, RpcError, Unknown
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId
+from shardkv.client.engine.leader_link import LeaderLink
 from shardkv.client.engine.leader_monitor import LeaderMonitor, LeaderMoved, Target
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
@@ -105,7 +106,8 @@ class GetWithTtlPending(Pending):
 
     def wire(self) -> Any:
         assert self.key is not None
-        return GetWithTtl(self.key)
+        # This has half the cost of the constructor.
+        return tuple.__new__(GetWithTtl, (self.key, True, True))
 
 
 class ProlongPending(Pending):
@@ -158,6 +160,24 @@ class TtlLink(TransactionLink):
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
         self._late: set[asyncio.Task[bytes]] = set()
+        self._value_reads = 0  # Frames in flight that only read values.
+
+    def _may_pipeline(self) -> bool:
+        """Batch reads of values as a plain link does, unless anything else is queued or in flight.
+
+        They release no lock, so sending them eagerly would only make the frames smaller.
+        """
+        if self._frames == self._value_reads and _only_reads_values(self._queue):
+            return LeaderLink._may_pipeline(self)
+        return super()._may_pipeline()
+
+    async def _exchange(self, to: Address, batch: list[Pending]) -> None:
+        only_reads = _only_reads_values(batch)
+        self._value_reads += only_reads
+        try:
+            await super()._exchange(to, batch)
+        finally:
+            self._value_reads -= only_reads
 
     def _reads(self, batch: Sequence[Pending]) -> bool:
         return any(type(pending) is GetWithTtlPending for pending in batch)
@@ -221,6 +241,10 @@ class TtlLink(TransactionLink):
                 self._send_apart(to, list(reads))
                 batch = [each for each in batch if each not in reads]
         super()._on_refused(to, batch, refusal)
+
+
+def _only_reads_values(operations: Iterable[Pending]) -> bool:
+    return set(map(type, operations)) == {GetWithTtlPending}
 
 
 class TtlClient(Transactions):
@@ -321,11 +345,11 @@ class TtlClient(Transactions):
         except NotOneShard as error:  # Nothing was sent.
             self._loop.call_soon(self._fail, pending, error)
 
-    def _not_done(self, gid: GroupId, pending: Pending, result: Result) -> None:
-        if isinstance(result, TtlResult | RowWithTtl):
+    def _answered(self, gid: GroupId, pending: Pending, result: Result) -> None:
+        if isinstance(result, (RowWithTtl, TtlResult)):
             self._finish(pending, result)
         else:
-            super()._not_done(gid, pending, result)
+            super()._answered(gid, pending, result)
 
 
 class FineTtlClient(TtlClient):
@@ -342,4 +366,6 @@ class FineTtlClient(TtlClient):
 
     def submit_get_with_ttl(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
         """Start a `get_with_ttl` and return its future. See `ask`."""
-        return self.ask(GetWithTtlPending(self._loop.create_future(), key), None)
+        pending = GetWithTtlPending(self._loop.create_future(), key)
+        pending.gathers = True
+        return self.ask(pending, None)
