@@ -28,7 +28,7 @@ from shardkv.http.metrics import MEDIA_TYPE, Family, buckets_of
 from shardkv.http.server import HttpServer
 from shardkv.node import open_files
 from shardkv.node.auth.node_tls import reloading_context
-from shardkv.process.run import loop_factory, watch_lifeline
+from shardkv.process.run import loop_factory, tune_garbage_collector, watch_lifeline
 from shardkv.protocol.access import GATEWAY, GATEWAY_ITSELF, Identity
 from shardkv.redis.accounts import StoreSession
 from shardkv.redis.gateway import Gateway, cannot_listen, serving
@@ -84,6 +84,7 @@ async def _serve(config: GatewayConfig, say: Callable[[str], None]) -> None:
         gateway = await stack.enter_async_context(served)
         if config.http is not None:
             stack.push_async_callback((await _http(gateway, *config.http, https)).close)
+        tune_garbage_collector()
         say(f"{'redis' if tls is None else 'rediss'}://{host}:{gateway.port}")
         await ended.wait()
 

@@ -164,9 +164,7 @@ async def _live(
         await _unless(stopping, node.start())
         if not stopping.done():
             log.info("running", extra={"client": settings.config.client})
-            gc.collect()
-            gc.freeze()  # Exclude long-lived objects from future collections.
-            gc.set_threshold(*COLLECT_AFTER)
+            tune_garbage_collector()
             async with _beside(beside):
                 await stopping
         why = stopping.result()  # Raises the error passed to `end`, if any.
@@ -240,6 +238,13 @@ def watch_lifeline(
 
     os.set_blocking(lifeline, False)
     loop.add_reader(lifeline, readable)
+
+
+def tune_garbage_collector() -> None:
+    """Make garbage collection cheaper for a server process that has finished starting."""
+    gc.collect()
+    gc.freeze()  # Exclude long-lived objects from future collections.
+    gc.set_threshold(*COLLECT_AFTER)
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:

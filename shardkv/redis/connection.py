@@ -48,7 +48,7 @@ from shardkv.redis.data.replies import (
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.errors import NO_AUTH, error_reply_for, loading
 from shardkv.redis.keyspace_commands import WHOLE, check_permissions
-from shardkv.redis.parsing import MalformedRequest, Parser
+from shardkv.redis.parsing import MalformedRequest, Parser, single_get_or_set
 from shardkv.redis.pubsub import SUBSCRIPTIONS, UNSENT_BYTES_MAX, Subscriber, check_subscribed
 from shardkv.redis.server_commands import (
     ABOUT,
@@ -242,12 +242,34 @@ class Connection(asyncio.Protocol):
         if self._is_closing:
             return
         self._last_read_at = self.gateway.timer()
+        if self._try_without_queue(data):
+            return
         self._add_buffered_bytes(len(data))
         if self._is_backlogged:
             self._unparsed += data
         else:
             self._parse(data)
         self._process_requests()
+
+    def _try_without_queue(self, data: bytes) -> bool:
+        """Start `data` if it is exactly one plain GET or SET and the connection is idle.
+
+        Clients that do not pipeline send most commands this way. Such a command has nothing to wait
+        for and leaves no input behind, so it needs neither the queue nor flow control.
+        """
+        if self._replies or self._requests or self._buffered_bytes or self._is_write_paused:
+            return False
+        if self._task is not None or not self._parser.is_idle or self.gateway.is_overfull:
+            return False
+        words = single_get_or_set(data)
+        if words is None:
+            return False
+        name = PLAIN[words[0], len(words)]
+        if not self._try_plain_get_or_set(name, words):
+            return False
+        self._last_command = name
+        self.gateway.commands[name] += 1
+        return True
 
     def _parse(self, data: bytes) -> None:
         """Parse `data` and queue the requests that it completes."""
@@ -704,8 +726,10 @@ class Connection(asyncio.Protocol):
             reply = error_reply(error)
         self._release_key(name)
         self._set_reply(answer, reply)
-        # Flush once for all replies that arrived in the same frame.
-        if not self._is_flush_scheduled:
+        if len(self._replies) == 1 and not (self._requests or self._buffered_bytes or self._is_eof):
+            self._flush()  # No other reply can share the write, and no request is waiting.
+        elif not self._is_flush_scheduled:
+            # Flush once for all replies that arrived in the same frame.
             self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._process_requests)
 

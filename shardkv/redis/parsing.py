@@ -17,6 +17,10 @@ UNAUTHENTICATED_BYTES_MAX: Final = 16 * KIB
 NUMBER_BYTES_MAX: Final = 32
 SPLIT_BYTES_MAX: Final = 256 * KIB
 _COUNTS: Final = {b"*%d" % count: count for count in range(1, 256)}
+_PLAIN_STARTS: Final = {
+    b"*%d\r\n$3\r\n%b\r\n" % (count, name): count
+    for name, count in ((b"GET", 2), (b"get", 2), (b"SET", 3), (b"set", 3))
+}
 _BLANKS: Final = b" \t\r\n\0\x0b\x0c"
 _ESCAPES: Final = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 _HEX: Final = b"0123456789abcdefABCDEF"
@@ -143,6 +147,24 @@ class Parser:
         self._size += length
         self._left -= 1
         return after
+
+
+def single_get_or_set(data: bytes) -> list[bytes] | None:
+    """Return the words of `data` if it is exactly one GET, or one SET without options.
+
+    A `Parser` finds the same words at a higher cost. None means that the caller must use one.
+    """
+    count = _PLAIN_STARTS.get(data[:13])
+    if count is None or len(data) > SPLIT_BYTES_MAX:
+        return None
+    # The last word is not split, because binary values often contain CRLF.
+    lines = data.split(b"\r\n", 2 * count)
+    last = lines[-1][:-2]
+    if lines[-1][-2:] != b"\r\n" or lines[-2] != b"$%d" % len(last):
+        return None
+    if count == 2:
+        return [lines[2], last]
+    return [lines[2], lines[4], last] if lines[3] == b"$%d" % len(lines[4]) else None
 
 
 def _split_off(data: bytes, requests: list[list[bytes]]) -> int:
