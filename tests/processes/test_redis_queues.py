@@ -4,10 +4,9 @@ Set `REDIS_JOBS=1000` for a longer run.
 """
 
 import os
-import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -15,17 +14,8 @@ import redis
 from redis.exceptions import NoPermissionError
 
 from tests.support.auth_setup import add_user, protect
-from tests.support.ports import free_port
-from tests.support.processes import (
-    PROGRAM,
-    ROOT,
-    Cluster,
-    environment,
-    listens,
-    run,
-    running,
-    wait_for,
-)
+from tests.support.processes import Cluster, run, running, wait_for
+from tests.support.redis_gateways import gateway, is_served, program, two_gateways
 
 pytestmark = pytest.mark.release
 JOBS = int(os.environ.get("REDIS_JOBS", "24"))
@@ -33,48 +23,10 @@ WORKERS = {"rq": 2 if JOBS < 100 else 4, "huey": 1, "celery": 1, "lock": 0}
 """Processes. Those of RQ do one job at a time, the others have threads."""
 
 
-@contextmanager
-def program(*words: str, **env: str) -> Iterator[subprocess.Popen[bytes]]:
-    """It runs for the time of the block."""
-    with subprocess.Popen(words, stdin=subprocess.DEVNULL, cwd=ROOT, env=environment(**env)) as one:
-        try:
-            yield one
-        finally:
-            one.kill()
-
-
-@contextmanager
-def gateway(cluster: Cluster) -> Iterator[str]:
-    """Gives its URL."""
-    address = f"127.0.0.1:{free_port()}"
-    with program(
-        *PROGRAM, "redis", "--listen", address, "--endpoints", ",".join(cluster.endpoints)
-    ):
-        wait_for(lambda: listens(address), "the gateway")
-        yield f"redis://{address}"
-
-
-def is_served(client: redis.Redis) -> bool:
-    try:
-        return bool(client.ping()) and client.get("app/none") is None
-    except redis.BusyLoadingError:
-        return False
-
-
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, list[str]]]:
-    with ExitStack() as stack:
-        cluster = stack.enter_context(running(tmp_path_factory.mktemp("queues"), groups=2))
-        urls = [stack.enter_context(gateway(cluster)) for _ in range(2)]
-        for url in urls:
-            with redis.Redis.from_url(url, socket_timeout=60) as client:
-                wait_for(lambda: is_served(client), "the cluster")
-                # Groups take the newest commands once all nodes have said that they know them.
-                with client.pipeline() as pipe:
-                    for at in range(16):
-                        pipe.set(f"warm{at}", "", px=1)
-                    pipe.execute()
-        yield cluster, urls
+    with two_gateways(tmp_path_factory.mktemp("queues")) as started:
+        yield started
 
 
 @pytest.mark.parametrize("name", WORKERS)
