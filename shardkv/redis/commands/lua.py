@@ -17,7 +17,9 @@ from shardkv.limits import KIB, MIB
 from shardkv.redis.commands.arguments import Args, integer
 from shardkv.redis.commands.blocking import WouldBlock
 from shardkv.redis.commands.keys import database
-from shardkv.redis.commands.lua_libraries import LIBRARIES, NULL
+from shardkv.redis.commands.lua_arguments import Arguments, to_number, to_text
+from shardkv.redis.commands.lua_libraries import LIBRARIES, NULL, BooleanKey, Function
+from shardkv.redis.commands.sorting import sort_in_script
 from shardkv.redis.data.replies import (
     OK,
     Encoded,
@@ -39,6 +41,8 @@ CACHED_SCRIPTS_MAX: Final = 128
 CACHED_SCRIPT_BYTES_MAX: Final = 128 * KIB
 DEPTH_MAX: Final = 100
 """Maximum nesting depth of a table that is passed out of the interpreter."""
+RESULTS_MAX: Final = 7_900
+"""Maximum number of values that a library function returns. Lua's C stack has 8,000 slots."""
 PRECOMPILED: Final = b"\x1b"
 """First byte of Lua bytecode, which is rejected because the interpreter does not verify it."""
 KNOWN: Final = b"+"
@@ -59,6 +63,7 @@ local host, libraries, null, version = ...
 local error, type, select, byte, concat = error, type, select, string.byte, table.concat
 local loadstring_, getinfo, clock = loadstring, debug.getinfo, os.clock
 local match, tonumber, modf, unpack_ = string.match, tonumber, math.modf, unpack
+local pcall_, xpcall, rawget = pcall, xpcall, rawget
 local seen = {}
 for name in ([[_G _VERSION assert collectgarbage coroutine error getmetatable ipairs math next pairs
     pcall rawequal rawget rawset select setmetatable string table tonumber tostring type unpack
@@ -104,12 +109,13 @@ function unpack(list, first, last)
     end
     first, last = index(first, 1, 2), index(last, #list, 3)
     if first > last then return end
-    if last - first >= RESULTS_MAX then error('too many results to unpack', 2) end
+    if last - first + 1 >= RESULTS_MAX then error('too many results to unpack', 2) end
     if first < -INDEX_MAX or last > INDEX_MAX then error('index out of range in unpack', 2) end
-    return unpack_(list, first, last)
+    if last - first < 2 then return unpack_(list, first, last) end
+    -- The two extra arguments would otherwise take the stack slots of two results.
+    return rawget(list, first), rawget(list, first + 1), unpack_(list, first + 2, last)
 end
 
-local pcall_, rawget = pcall, rawget
 local function caught(is_done, ...)  -- Return a failed command's error text, as Redis 7.0 does.
     local text = not is_done and type((...)) == 'table' and rawget((...), 'err')
     if text then return false, text end
@@ -117,6 +123,12 @@ local function caught(is_done, ...)  -- Return a failed command's error text, as
 end
 function pcall(...) return caught(pcall_(...)) end
 
+-- Calls a Python function. Many arguments would fill the C stack, so they are passed in a table.
+local function invoke(act, ...)
+    local count = select('#', ...)
+    if count > 1000 then return act(count, {...}) end
+    return act(nil, ...)
+end
 local function checked(is_done, ...)
     if is_done then return ... end
     error((...), 3)
@@ -124,7 +136,7 @@ end
 for library, functions in pairs(libraries) do
     local found = {}
     for name, act in pairs(functions) do
-        found[name] = function(...) return checked(act(...)) end
+        found[name] = function(...) return checked(invoke(act, ...)) end
     end
     _G[library] = found
 end
@@ -134,51 +146,43 @@ redis = {LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
     REPL_NONE = 0, REPL_SLAVE = 1, REPL_REPLICA = 1, REPL_AOF = 2, REPL_ALL = 3,
     REDIS_VERSION = version, REDIS_VERSION_NUM = 0x07000f}
 local call = host.call
-local function asked(...)
-    local is_done, found = call(...)
-    if not is_done then
-        local level = 3
-        local place = getinfo(level, 'Sl')
-        while place and place.source ~= '@user_script' do  -- Skip tail calls.
-            level = level + 1
-            place = getinfo(level, 'Sl')
-        end
-        found = {err = found, source = place and place.source, line = place and place.currentline}
-    end
-    return is_done, found
-end
 function redis.pcall(...)
-    local _, found = asked(...)
-    return found
+    local is_done, found = invoke(call, ...)
+    if is_done then return found end
+    return {err = found}
 end
 function redis.call(...)
-    local is_done, found = asked(...)
+    local is_done, found = invoke(call, ...)
     if is_done then return found end
-    error(found, 0)
+    error({err = found}, 0)
 end
+local BAD_REPLY = 'ERR wrong number or type of arguments'
 function redis.error_reply(text)
-    if type(text) ~= 'string' then error('wrong number or type of arguments', 2) end
+    if type(text) ~= 'string' then return {err = BAD_REPLY} end
     if byte(text) == 45 then text = text:sub(2) end
     return {err = text:find(' ') and text or 'ERR ' .. text}
 end
 function redis.status_reply(text)
-    if type(text) ~= 'string' then error('wrong number or type of arguments', 2) end
+    if type(text) ~= 'string' then return {err = BAD_REPLY} end
     return {ok = text}
 end
 local sha1hex, setresp = host.sha1hex, host.setresp
 function redis.sha1hex(...)
     if select('#', ...) ~= 1 then error('wrong number of arguments', 2) end
-    return checked(sha1hex(...))
+    return checked(invoke(sha1hex, ...))
 end
-function redis.setresp(version) return checked(setresp(version)) end
+function redis.setresp(version) return checked(invoke(setresp, version)) end
 function redis.log(level, text)
     if text == nil then error('redis.log() requires two arguments or more.', 2) end
-    if type(level) ~= 'number' or level < 0 or level > 3 then error('Invalid debug level.', 2) end
+    level = tonumber(level)
+    if not level or level < 0 or level > 3 then error('Invalid debug level.', 2) end
 end
 function redis.replicate_commands() return true end
 function redis.set_repl(to)
-    if type(to) ~= 'number' or to < 0 or to > 3 then error('Invalid replication flags.', 2) end
+    to = tonumber(to)
+    if not to or to < 0 or to > 3 then error('Invalid replication flags.', 2) end
 end
+function redis.debug() end
 function redis.breakpoint() return false end
 
 setmetatable(_G, {
@@ -195,8 +199,16 @@ return function(script, keys, arguments, seed)
     math.randomseed(seed)
     rawset(_G, 'KEYS', keys)
     rawset(_G, 'ARGV', arguments)
-    local is_done, found = pcall_(script)
-    return is_done, found
+    local line
+    local is_done, found = xpcall(script, function(failure)
+        for level = 2, 20 do  -- A tail call leaves no frame, so the line may remain unknown.
+            local place = getinfo(level, 'Sl')
+            if not place then break end
+            if place.source == '@user_script' then line = place.currentline break end
+        end
+        return failure
+    end)
+    return is_done, found, line
 end
 """
 
@@ -255,13 +267,13 @@ class Interpreter:
         self._null = lua.eval(b"newproxy()")
         host = {
             b"call": self._guarded(self._call),
-            b"sha1hex": self._guarded(lambda text: _sha1(_word(text))),
+            b"sha1hex": self._guarded(lambda text: _sha1(to_text(text) or b"")),
             b"setresp": self._guarded(self._set_protocol),
         }
         libraries = {
             library.encode(): lua.table_from(
                 {
-                    name.encode(): self._guarded(self._with_conversion(f))
+                    name.encode(): self._guarded(self._with_conversion(name, f))
                     for name, f in functions.items()
                 }
             )
@@ -282,12 +294,12 @@ class Interpreter:
         keys, rest = words[1 : count + 1], words[count + 1 :]
         self._rows, self._find, self._may_write = rows, find, may_write
         tables = self._lua.table_from(keys), self._lua.table_from(rest)
-        is_done, found = self._run(self.compiled(text), *tables, rows.rng.getrandbits(31))
+        is_done, found, line = self._run(self.compiled(text), *tables, rows.rng.getrandbits(31))
         if rows.missing:  # The script may have caught the error.
             raise RowNotLoaded
         if is_done:
             return self._reply(found)
-        raise self._failure(found, text)
+        raise self._failure(found, text, line)
 
     def compiled(self, text: bytes) -> Any:
         """Compile a script. Raise `ErrorReply` if it is invalid."""
@@ -337,8 +349,10 @@ class Interpreter:
         An exception must not reach Lua, because it would expose a Python object to the script.
         """
 
-        def act(*args: Any) -> tuple[Any, ...]:
+        def act(count: int | None, *args: Any) -> tuple[Any, ...]:
             try:
+                if count is not None:  # See `invoke` in the prelude.
+                    args = tuple([args[0][at] for at in range(1, count + 1)])
                 found = function(*args)
             except ErrorReply as refused:
                 return False, refused.text.encode("utf-8", "surrogateescape")
@@ -350,12 +364,14 @@ class Interpreter:
 
         return act
 
-    def _with_conversion(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def _with_conversion(self, name: str, function: Function) -> Callable[..., Any]:
         """Wrap a library function so that it converts its arguments and results for Lua."""
 
         def act(*args: Any) -> Any:
-            found = function(*[self._plain(arg) for arg in args])
+            found = function(Arguments(name, [self._plain(arg) for arg in args]))
             if isinstance(found, tuple):
+                if len(found) > RESULTS_MAX:
+                    raise ValueError("stack overflow (too many results)")
                 return tuple([self._plain_to_lua(each) for each in found])
             return self._plain_to_lua(found)
 
@@ -363,7 +379,7 @@ class Interpreter:
 
     def _call(self, *words: Any) -> Any:
         if not words:
-            raise ErrorReply("ERR Please specify at least one argument for this redis.call()")
+            raise ErrorReply("ERR Please specify at least one argument for this redis lib call")
         rows, find = self._rows, self._find
         assert rows is not None and find is not None, "a script must be running"
         if rows.missing:
@@ -371,19 +387,24 @@ class Interpreter:
         name, *args = [_word(word) for word in words]
         known = _shown(name).lower()
         if known in OF_CONNECTIONS:
+            if len(args) != ARGUMENT_COUNTS.get(known, len(args)):
+                raise ErrorReply("ERR Wrong number of args calling Redis command from script")
             return self._reply_to_lua(OF_CONNECTIONS[known](rows, args))
         act, writes = find(known, len(words))
         if writes and not self._may_write:
             raise ErrorReply("ERR Write commands are not allowed from read-only scripts.")
+        if known in ("sort", "sort_ro"):
+            return self._reply_to_lua(sort_in_script(rows, args, may_store=writes))
         try:
             return self._reply_to_lua(act(rows, args))
         except WouldBlock as wait:
             return self._reply_to_lua(wait.empty)
 
     def _set_protocol(self, version: Any) -> None:
-        if version not in (2, 3):
-            raise ErrorReply("ERR RESP version must be 2 or 3.")
-        self._protocol = int(version)
+        chosen = to_number(version)
+        if chosen not in (2, 3):
+            raise ValueError("RESP version must be 2 or 3.")
+        self._protocol = 2 if chosen == 2 else 3
 
     # Conversion between Python and Lua
 
@@ -438,7 +459,10 @@ class Interpreter:
             raise ValueError(f"Cannot serialise {kind}: type not supported")
         if depth == DEPTH_MAX:
             raise ValueError(f"Cannot serialise, excessive depth ({depth + 1})")
-        return {key: self._plain(each, depth + 1) for key, each in value.items()}
+        return {
+            BooleanKey(key) if isinstance(key, bool) else key: self._plain(each, depth + 1)
+            for key, each in value.items()
+        }
 
     def _plain_to_lua(self, value: Any) -> Any:
         if value is NULL:
@@ -463,7 +487,8 @@ class Interpreter:
             return None
         if depth == DEPTH_MAX:
             raise ErrorReply("ERR reached lua stack limit")
-        found = dict(value.items())
+        # Python would confuse the key `true` with 1.
+        found = {key: each for key, each in value.items() if key is not True}
         if isinstance(found.get(b"err"), bytes):
             return ErrorReply(_shown(found[b"err"]))
         if isinstance(found.get(b"ok"), bytes):
@@ -487,15 +512,14 @@ class Interpreter:
             items.append(self._reply(each, depth + 1))
         return items
 
-    def _failure(self, error: Any, script: bytes) -> ErrorReply:
+    def _failure(self, error: Any, script: bytes, line: int | None) -> ErrorReply:
         """Return the error reply for a script that failed."""
-        sha, place = _sha1(script).decode(), ""
+        sha, place = _sha1(script).decode(), f", on @user_script:{line}" if line else ""
         text: Any = error
         if lua_type(error) == "table":
-            found: Mapping[Any, Any] = dict(error.items())
-            text = found.get(b"err", b"ERR unknown error")
-            if isinstance(found.get(b"line"), int):
-                place = f", on {_shown(found.get(b'source') or b'@user_script')}:{found[b'line']}"
+            text = dict(error.items()).get(b"err")
+            if not isinstance(text, bytes):
+                text = b"ERR unknown error"
         else:
             text = b"ERR " + (text if isinstance(text, bytes) else self._text_of(text))
         return ErrorReply(f"{_shown(text)} script: {sha}{place}.")
@@ -508,15 +532,22 @@ def _time(rows: Rows, args: Args) -> Reply:
 
 def _select(rows: Rows, args: Args) -> Reply:
     """Select a database until the script ends. The next command uses its connection's again."""
-    rows.db = database(args[0] if len(args) == 1 else b"")
+    rows.db = database(args[0])
     return OK
 
 
+def _ping(rows: Rows, args: Args) -> Reply:
+    if len(args) > 1:
+        raise ErrorReply("ERR wrong number of arguments for 'ping' command")
+    return args[0] if args else SimpleString(b"PONG")
+
+
+ARGUMENT_COUNTS: Final = {"dbsize": 0, "echo": 1, "randomkey": 0, "select": 1, "time": 0}
 OF_CONNECTIONS: Final[Mapping[str, Callable[[Rows, Args], Reply]]] = {
     "dbsize": lambda rows, args: rows.listed("dbsize", args),
-    "echo": lambda rows, args: args[0] if args else b"",
+    "echo": lambda rows, args: args[0],
     "keys": lambda rows, args: rows.listed("keys", args),
-    "ping": lambda rows, args: args[0] if args else SimpleString(b"PONG"),
+    "ping": _ping,
     "randomkey": lambda rows, args: rows.listed("randomkey", args),
     "scan": lambda rows, args: rows.listed("scan", args),
     "select": _select,

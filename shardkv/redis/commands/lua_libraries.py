@@ -3,24 +3,34 @@
 They operate on plain values: bytes, numbers, Booleans, `NULL`, and tables as `Table`.
 """
 
-import json
 import math
+import operator
 import re
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import islice
+from functools import reduce
 from typing import Any, Final, Literal, TypeAlias
 
 import msgpack
 
+from shardkv.redis.commands.lua_arguments import NUMBER, Arguments, parse_number, to_number
+
 Plain: TypeAlias = Any
 Table: TypeAlias = dict[Any, Any]
 """A Lua table as a dict. An array has consecutive keys starting at 1."""
+Function: TypeAlias = Callable[[Arguments], Any]
 
 
 class Null:
     """The type of `cjson.null`."""
+
+
+@dataclass(frozen=True, slots=True)
+class BooleanKey:
+    """A Boolean as a key of a `Table`, where Python would confuse it with 0 or 1."""
+
+    value: bool
 
 
 NULL: Final = Null()
@@ -84,80 +94,165 @@ def _json_number(value: float) -> bytes:
 def _json_key(key: Plain) -> bytes:
     if isinstance(key, bytes):
         return json_encode(key)
-    if isinstance(key, bool) or not isinstance(key, int | float):
-        raise ValueError("Cannot serialise table: table key must be a number or string")
+    if not isinstance(key, int | float):
+        kind = "boolean" if isinstance(key, BooleanKey) else "table"
+        raise ValueError(f"Cannot serialise {kind}: table key must be a number or string")
     return b'"' + _json_number(key) + b'"'
 
 
+_TOKEN: Final = re.compile(
+    rb'[ \t\r\n]*(?:"([^"\\\0]*+(?:\\.[^"\\\0]*+)*+)"|([][{}:,]|true|false|null|\Z)|((?i:%b))|())'
+    % NUMBER.pattern,
+    re.DOTALL,
+)
+"""Matches a string, a fixed token or the end, a number, or else nothing."""
+_STRING, _FIXED, _NUMBER = 1, 2, 3
+_CONSTANTS: Final = {b"true": True, b"false": False, b"null": NULL}
+_TOKEN_NAMES: Final = {
+    b"{": "T_OBJ_BEGIN", b"}": "T_OBJ_END", b"[": "T_ARR_BEGIN", b"]": "T_ARR_END", b":": "T_COLON",
+    b",": "T_COMMA", b"true": "T_BOOLEAN", b"false": "T_BOOLEAN", b"null": "T_NULL", b"": "T_END",
+}  # fmt: skip
+_ESCAPE: Final = re.compile(rb"(?:\\u[0-9a-fA-F]{4})+|\\.", re.DOTALL)
+_UNESCAPED: Final = {escape: char for char, escape in _SHORT.items()}
+
+
 def json_decode(text: bytes) -> Plain:
-    """Decode JSON. Raise `ValueError` if it is invalid."""
-    found = json.loads(text.decode("utf-8", "surrogateescape"), parse_int=float)
-    return _from_python(found)
+    """Decode JSON as cjson does. Raise `ValueError` if it is invalid.
+
+    Unlike the `json` module, cjson accepts any byte but zero in a string, and any number that C can
+    parse.
+    """
+    tokens = _TOKEN.finditer(text)
+    value = _json_value(next(tokens), tokens)
+    if (token := next(tokens))[_FIXED] != b"":
+        raise _unexpected(token, "the end")
+    return value
 
 
-def _from_python(value: Any) -> Plain:
-    if isinstance(value, str):
-        return value.encode("utf-8", "surrogatepass" if _has_pair(value) else "surrogateescape")
-    if isinstance(value, list):
-        return table([_from_python(each) for each in value])
-    if isinstance(value, dict):
-        return {_from_python(key): _from_python(each) for key, each in value.items()}
-    return NULL if value is None else value
+def _json_value(token: re.Match[bytes], tokens: Iterator[re.Match[bytes]]) -> Plain:
+    if token.lastindex == _STRING:
+        return _ESCAPE.sub(_unescape, token[_STRING])
+    if token.lastindex == _NUMBER:
+        return parse_number(token[_NUMBER])
+    if token[_FIXED] in _CONSTANTS:
+        return _CONSTANTS[token[_FIXED]]
+    if token[_FIXED] not in (b"[", b"{"):
+        raise _unexpected(token, "value")
+    is_object = token[_FIXED] == b"{"
+    end = b"}" if is_object else b"]"
+    found: Table = {}
+    if (token := next(tokens))[_FIXED] == end:
+        return found
+    while True:
+        key = len(found) + 1
+        if is_object:
+            if token.lastindex != _STRING:
+                raise _unexpected(token, "object key string")
+            key = _json_value(token, tokens)
+            if (token := next(tokens))[_FIXED] != b":":
+                raise _unexpected(token, "colon")
+            token = next(tokens)
+        found[key] = _json_value(token, tokens)
+        if (token := next(tokens))[_FIXED] == end:
+            return found
+        if token[_FIXED] != b",":
+            raise _unexpected(token, f"comma or {'object' if is_object else 'array'} end")
+        token = next(tokens)
 
 
-def _has_pair(text: str) -> bool:
-    """Return whether the text has a lone surrogate that only a JSON escape could produce."""
-    return any("\ud800" <= char < "\udc80" or "\udcff" < char <= "\udfff" for char in text)
+def _unescape(found: re.Match[bytes]) -> bytes:
+    if found[0] in _UNESCAPED:
+        return _UNESCAPED[found[0]]
+    try:
+        return bytes.fromhex(found[0].replace(b"\\u", b" ").decode()).decode("utf-16-be").encode()
+    except ValueError:
+        raise ValueError("Expected value but found invalid escape code") from None
+
+
+def _unexpected(token: re.Match[bytes], expected: str) -> ValueError:
+    group = token.lastindex or 0
+    kinds = {_STRING: "T_STRING", _NUMBER: "T_NUMBER", _FIXED: _TOKEN_NAMES.get(token[_FIXED])}
+    found, at = kinds.get(group, "invalid token"), token.start(group) + (group != _STRING)
+    return ValueError(f"Expected {expected} but found {found} at character {at}")
+
+
+def _cjson_decode(args: Arguments) -> Plain:
+    args.only()
+    return json_decode(args.text(1))
 
 
 # MessagePack
 
 
-def msgpack_encode(*values: Plain) -> bytes:
+def msgpack_encode(args: Arguments) -> bytes:
+    if not args.values:
+        raise args.error(0, "MessagePack pack needs input.")
     packer = msgpack.Packer(use_bin_type=True, unicode_errors="surrogateescape")
-    return b"".join([packer.pack(_to_python(value)) for value in values])
+    return b"".join([_msgpack(value, packer) for value in args.values])
 
 
-def _to_python(value: Plain) -> Any:
-    if isinstance(value, bytes):
-        return value.decode("utf-8", "surrogateescape")
+def _msgpack(value: Plain, packer: Any) -> bytes:
     if isinstance(value, dict):
         items = array(value)
-        if items is not None:
-            return [_to_python(each) for each in items]
-        return {_to_python(key): _to_python(each) for key, each in value.items()}
-    return None if value is NULL else value
+        if items is None:
+            head = packer.pack_map_header(len(value))
+            items = [each for pair in value.items() for each in pair]
+        else:
+            head = packer.pack_array_header(len(items))
+        return b"".join([head, *[_msgpack(each, packer) for each in items]])
+    if isinstance(value, float) and struct.unpack(">f", single := _single(value))[0] == value:
+        return b"\xca" + single
+    if isinstance(value, bytes):
+        value = value.decode("utf-8", "surrogateescape")
+    elif isinstance(value, BooleanKey):
+        value = value.value
+    return bytes(packer.pack(None if value is NULL else value))
 
 
-def msgpack_decode(data: bytes) -> tuple[Plain, ...]:
-    """Decode all MessagePack values in `data`. Raise `ValueError` if it is invalid."""
-    unpacker = msgpack.Unpacker(max_buffer_size=len(data), raw=True, strict_map_key=False)
-    unpacker.feed(data)
-    found = tuple([_packed(value) for value in unpacker])
-    if unpacker.tell() != len(data):
-        raise ValueError("Missing bytes in input.")
-    return found
+def _single(number: float) -> bytes:
+    """Return a number as a big-endian C float, which is infinite if it is too large."""
+    try:
+        return struct.pack(">f", number)
+    except OverflowError:
+        return struct.pack(">f", math.copysign(math.inf, number))
 
 
-def msgpack_some(data: bytes, count: int, start: int = 0) -> tuple[Plain, ...]:
-    """Decode `count` values from `start`. Return the next offset (-1 at the end) and the values."""
+def msgpack_decode(data: bytes, count: int = 0, start: int = 0) -> tuple[Plain, ...]:
+    """Decode up to `count` values from `start`, or all values if both are 0.
+
+    Returns:
+        The values. Unless both arguments are 0, the next offset (-1 at the end) precedes them.
+
+    Raises:
+        ValueError: The data is invalid.
+    """
     if count < 0 or not 0 <= start <= len(data):
         raise ValueError(f"Invalid request to unpack with offset of {start} and limit of {count}.")
     unpacker = msgpack.Unpacker(max_buffer_size=len(data), raw=True, strict_map_key=False)
-    unpacker.feed(data[int(start) :])
-    found = [_packed(value) for value in islice(unpacker, int(count))]
-    end = int(start) + unpacker.tell()
-    if len(found) < count and end != len(data):
-        raise ValueError("Missing bytes in input.")
-    return (-1 if end == len(data) else end, *found)
+    unpacker.feed(data[start:])
+    wants_all = not count and not start
+    found: list[Plain] = []
+    try:
+        while start + unpacker.tell() < len(data) and (wants_all or len(found) < count):
+            found.append(_unpacked(unpacker.unpack()))
+    except msgpack.OutOfData:
+        raise ValueError("Missing bytes in input.") from None
+    except msgpack.FormatError:
+        raise ValueError("Bad data format in input.") from None
+    end = start + unpacker.tell()
+    return (*found,) if wants_all else (-1 if end == len(data) else end, *found)
 
 
-def _packed(value: Any) -> Plain:
+def _unpacked(value: Any) -> Plain:
     if isinstance(value, list):
-        return table([_packed(each) for each in value])
+        return table([_unpacked(each) for each in value])
     if isinstance(value, dict):
-        return {key: _packed(each) for key, each in value.items()}
-    return value
+        if None in value:
+            raise ValueError("table index is nil")
+        return {key: _unpacked(each) for key, each in value.items()}
+    if not isinstance(value, bytes | int | float | None):  # An extension type.
+        raise ValueError("Bad data format in input.")
+    return value - 2**64 if isinstance(value, int) and value >= 2**63 else value
 
 
 # C structs
@@ -191,7 +286,9 @@ def _parts(form: bytes) -> Iterator[_FormatItem]:
         if letter in "<>=":
             order = "big" if letter == ">" else "little"
         elif letter == "!":
-            align = count or 8
+            align = 8 if count is None else count
+            if align.bit_count() != 1:
+                raise ValueError(f"alignment {align} is not a power of 2")
         elif letter != " ":
             yield _FormatItem(letter, count, order, align)
 
@@ -207,50 +304,44 @@ def _padding(at: int, size: int, align: int) -> int:
     return -at % min(size, align)
 
 
-def struct_pack(form: bytes, *values: Plain) -> bytes:
-    left = iter(values)
+def struct_pack(args: Arguments) -> bytes:
+    position = 1
     packed = bytearray()
-    try:
-        for part in _parts(form):
-            letter, count, order, align = part.letter, part.count, part.order, part.align
-            if letter == "x":
-                packed.append(0)
-            elif letter in "sc":
-                text = _text(next(left))
-                if letter == "c" and count != 0:
-                    text = text[: count or 1]
-                    if len(text) < (count or 1):
-                        raise ValueError("string too short")
-                packed += text + (b"\0" if letter == "s" else b"")
-            else:
-                size = _size(letter, count)
-                packed += bytes(_padding(len(packed), size, align))
-                number = next(left)
-                if letter in "fd":
-                    packed += struct.pack((">" if order == "big" else "<") + letter, number)
-                else:
-                    whole = int(number) & (1 << 8 * size) - 1
-                    packed += whole.to_bytes(size, order)
-    except StopIteration:
-        raise ValueError("too few values for this format") from None
+    for part in _parts(args.text(1)):
+        letter, count, order, align = part.letter, part.count, part.order, part.align
+        if letter == "x":
+            packed.append(0)
+            continue
+        position += 1
+        if letter in "sc":
+            text = args.text(position)
+            if letter == "c" and count != 0:
+                text = text[: count or 1]
+                if len(text) < (count or 1):
+                    raise args.error(position, "string too short")
+            packed += text + (b"\0" if letter == "s" else b"")
+            continue
+        size, number = _size(letter, count), args.number(position)
+        packed += bytes(_padding(len(packed), size, align))
+        if letter in "fd":
+            raw = _single(number) if letter == "f" else struct.pack(">d", number)
+            packed += raw if order == "big" else raw[::-1]
+        else:
+            packed += (int(number) & (1 << 8 * size) - 1).to_bytes(size, order)
     return bytes(packed)
 
 
-def _text(value: Plain) -> bytes:
-    return value if isinstance(value, bytes) else b"%.14g" % value
-
-
-def struct_unpack(form: bytes, data: bytes, start: int = 1) -> tuple[Plain, ...]:
+def struct_unpack(args: Arguments) -> tuple[Plain, ...]:
     """Return the unpacked values, followed by the position of the first unread byte."""
-    at = int(start) - 1
+    form, data, at = args.text(1), args.text(2), int(args.number(3, 1)) - 1
     if at < 0:
         raise ValueError("offset must be 1 or greater")
     found: list[Plain] = []
 
     def take(size: int) -> bytes:
         nonlocal at
-        if at + size > len(data):
-            raise ValueError("data string too short")
+        if not 0 <= size <= len(data) - at:
+            raise args.error(2, "data string too short")
         at += size
         return data[at - size : at]
 
@@ -265,9 +356,10 @@ def struct_unpack(form: bytes, data: bytes, start: int = 1) -> tuple[Plain, ...]
             found.append(take(end - at))
             take(1)
         elif letter == "c":
-            if count == 0 and not (found and isinstance(found[-1], int | float)):
+            length = (to_number(found.pop()) if found else None) if count == 0 else count or 1
+            if length is None:
                 raise ValueError("format 'c0' needs a previous size")
-            found.append(take(int(found.pop()) if count == 0 else count or 1))
+            found.append(take(int(length)))
         else:
             size = _size(letter, count)
             take(_padding(at, size, align))
@@ -300,63 +392,65 @@ def _signed(number: int) -> int:
     return (number + 2**31) % 2**32 - 2**31
 
 
-def _bits(function: Callable[..., int]) -> Callable[..., int]:
-    """Wrap a function so that its arguments and result wrap around at 32 bits."""
-
-    def applied(*given: float | bytes) -> int:
-        # Numbers from ARGV are strings.
-        numbers = [float(each) if isinstance(each, bytes) else each for each in given]
-        if not numbers or not all(isinstance(n, int | float) and math.isfinite(n) for n in numbers):
-            raise ValueError("number expected")
-        return _signed(function(*[round(number) % 2**32 for number in numbers]))
-
-    return applied
+def _word(args: Arguments, position: int) -> int:
+    """Return an argument as an unsigned 32-bit integer."""
+    number = args.number(position)
+    return round(number) % 2**32 if math.isfinite(number) else 0
 
 
-def _folded(function: Callable[[int, int], int]) -> Callable[..., int]:
-    def over_all(first: int, *others: int) -> int:
-        for each in others:
-            first = function(first, each)
-        return first
-
-    return _bits(over_all)
+def _unary(function: Callable[[int], int]) -> Function:
+    return lambda args: _signed(function(_word(args, 1)))
 
 
-def _hex(number: float, digits: float = 8) -> bytes:
-    text = b"%08x" % (round(number) % 2**32)
-    text = text[-min(abs(int(digits)), 8) :] if int(digits) else b""
+def _shift(function: Callable[[int, int], int]) -> Function:
+    return lambda args: _signed(function(_word(args, 1), _word(args, 2) & 31))
+
+
+def _folded(function: Callable[[int, int], int]) -> Function:
+    def over_all(args: Arguments) -> int:
+        others = [_word(args, position) for position in range(2, len(args.values) + 1)]
+        return _signed(reduce(function, others, _word(args, 1)))
+
+    return over_all
+
+
+def _hex(args: Arguments) -> bytes:
+    digits = _signed(_word(args, 2)) if len(args.values) > 1 else 8
+    text = (b"%08x" % _word(args, 1))[max(8 - abs(digits), 0) :]
     return text.upper() if digits < 0 else text
 
 
-BIT: Final[Mapping[str, Callable[..., Any]]] = {
-    "tobit": _bits(lambda a: a),
-    "bnot": _bits(lambda a: ~a),
-    "band": _folded(lambda a, b: a & b),
-    "bor": _folded(lambda a, b: a | b),
-    "bxor": _folded(lambda a, b: a ^ b),
-    "lshift": _bits(lambda a, n: a << (n & 31)),
-    "rshift": _bits(lambda a, n: a >> (n & 31)),
-    "arshift": _bits(lambda a, n: _signed(a) >> (n & 31)),
-    "rol": _bits(lambda a, n: a << (n & 31) | a >> (32 - (n & 31))),
-    "ror": _bits(lambda a, n: a >> (n & 31) | a << (32 - (n & 31))),
-    "bswap": _bits(lambda a: int.from_bytes(a.to_bytes(4, "big"), "little")),
+_BIT: Final[Mapping[str, Function]] = {
+    "tobit": _unary(lambda a: a),
+    "bnot": _unary(operator.invert),
+    "band": _folded(operator.and_),
+    "bor": _folded(operator.or_),
+    "bxor": _folded(operator.xor),
+    "lshift": _shift(operator.lshift),
+    "rshift": _shift(operator.rshift),
+    "arshift": _shift(lambda a, n: _signed(a) >> n),
+    "rol": _shift(lambda a, n: a << n | a >> (32 - n)),
+    "ror": _shift(lambda a, n: a >> n | a << (32 - n)),
+    "bswap": _unary(lambda a: int.from_bytes(a.to_bytes(4, "big"), "little")),
     "tohex": _hex,
 }
-_STRUCT: Final[Mapping[str, Callable[..., Any]]] = {
+_STRUCT: Final[Mapping[str, Function]] = {
     "pack": struct_pack,
     "unpack": struct_unpack,
-    "size": struct_size,
+    "size": lambda args: struct_size(args.text(1)),
 }
-_MSGPACK: Final[Mapping[str, Callable[..., Any]]] = {
+_MSGPACK: Final[Mapping[str, Function]] = {
     "pack": msgpack_encode,
-    "unpack": msgpack_decode,
-    "unpack_limit": msgpack_some,
-    "unpack_one": lambda data, start=0: msgpack_some(data, 1, start),
+    "unpack": lambda args: msgpack_decode(args.text(1)),
+    "unpack_limit": lambda args: msgpack_decode(
+        args.text(1), int(args.number(2)), int(args.number(3, 0))
+    ),
+    "unpack_one": lambda args: msgpack_decode(args.text(1), 1, int(args.number(2, 0))),
 }
-LIBRARIES: Final[Mapping[str, Mapping[str, Callable[..., Any]]]] = {
-    "cjson": {"encode": json_encode, "decode": json_decode},
+LIBRARIES: Final[Mapping[str, Mapping[str, Function]]] = {
+    "cjson": {"encode": lambda args: json_encode(args.only()), "decode": _cjson_decode},
     "cmsgpack": _MSGPACK,
     "struct": _STRUCT,
-    "bit": BIT,
+    "bit": _BIT,
 }
 """The functions of each library. A tuple represents multiple return values."""

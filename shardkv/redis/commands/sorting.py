@@ -25,6 +25,7 @@ class SortOptions:
     is_reverse: bool = False
     by_text: bool = False
     target: bytes | None = None
+    in_script: bool = False
 
 
 def sort(rows: Rows, args: Args) -> Reply:
@@ -33,6 +34,10 @@ def sort(rows: Rows, args: Args) -> Reply:
 
 def sort_ro(rows: Rows, args: Args) -> Reply:
     return _sort(rows, args[0], _sorting(args[1:], may_store=False))
+
+
+def sort_in_script(rows: Rows, args: Args, *, may_store: bool) -> Reply:
+    return _sort(rows, args[0], replace(_sorting(args[1:], may_store), in_script=True))
 
 
 def _sorting(words: Sequence[bytes], may_store: bool) -> SortOptions:
@@ -74,8 +79,8 @@ def _sort(rows: Rows, key: bytes, wanted: SortOptions) -> Reply:
         raise ErrorReply(f"ERR SORT is limited to {LOOKUPS_MAX} value lookups")
     if is_sorted:
         items = _ordered(rows, items, wanted)
-    elif isinstance(value, Set) and wanted.target is not None:
-        items = sorted(items)  # Make the stored order deterministic.
+    elif isinstance(value, Set) and (wanted.target is not None or wanted.in_script):
+        items = sorted(items, reverse=wanted.is_reverse)  # Make the order deterministic.
     elif isinstance(value, List | SortedSet) and wanted.is_reverse:
         items.reverse()
     stop = None if wanted.count < 0 else wanted.offset + wanted.count

@@ -19,7 +19,7 @@ from shardkv.redis.gateway import serving
 from tests.support.ports import free_port
 from tests.support.processes import PROGRAM, Cluster, environment
 from tests.support.redis_keys import Keys, told
-from tests.support.redis_wire import is_error, wired
+from tests.support.redis_wire import is_error, real_server, wired
 
 
 def evaluated(store: Keys, script: str, *args: str, keys: int = 0) -> str:
@@ -63,6 +63,47 @@ def test_scripts_work_on_rows_and_with_the_usual_libraries(script: str, answer: 
     store.ask(b"SET", b"text", b"x")
 
     assert evaluated(store, script, "k", "v", keys=1) == answer
+
+
+MANY = "local a = {} for i = 1, 7999 do a[i] = i end "
+A_SET = "redis.call('SADD', 's', 'b', 'c', 'a') "
+AS_IN_REDIS = [
+    (MANY + "return redis.call('RPUSH', 'l', unpack(a))", "7999"),
+    (MANY + "return bit.bor(unpack(a))", "8191"),
+    (A_SET + "return redis.call('SORT', 's', 'BY', 'nosort')", '["a", "b", "c"]'),
+    (A_SET + "return redis.call('SORT_RO', 's', 'BY', 'x', 'DESC')", '["c", "b", "a"]'),
+    ("return redis.pcall('ECHO', 'a', 'b').err:sub(1, 24)", '"ERR Wrong number of args"'),
+    ("return redis.pcall('PING', 'a', 'b').err:sub(1, 24)", '"ERR wrong number of argu"'),
+    ("return redis.pcall('TIME', 'a').err:sub(1, 24)", '"ERR Wrong number of args"'),
+    ("return cjson.decode('\"a\\tb\"')", '"a\tb"'),
+    ("return cjson.decode(' [0x10, +1, 01, 2e1, {}] ')", "[16, 1, 1, 20, []]"),
+    (r"""return cjson.decode([["\ud83d\ude00\/\\u0041"]])""", '"😀/\\u0041"'),
+    (r"""return {pcall(cjson.decode, [["\ud800"]]) or 0}""", "[0]"),
+    (
+        "return select(2, pcall(cjson.decode, '[1,]')):match('Expected.*')",
+        '"Expected value but found T_ARR_END at character 4"',
+    ),
+    ("return {pcall(cjson.encode, {[true] = 1}) or 0}", "[0]"),
+    ("return {[true] = 5, 7}", "[7]"),
+    ("return {struct.unpack('>di', struct.pack('>di', '2', ' 0x10 '))}", "[2, 16, 13]"),
+    ("return {pcall(struct.pack, 'i', '1_0') or 0}", "[0]"),
+    ("return {struct.unpack('c1c0', '2abc')}", '["ab", 4]'),
+    ("return {bit.tohex('255', '2'), bit.bnot(1, 2)}", '["ff", -2]'),
+    ("return {#cmsgpack.pack(1.5), #cmsgpack.pack(0.1)}", "[5, 9]"),
+    ("return {pcall(cmsgpack.unpack, '\\146\\1') or 0}", "[0]"),
+    ("return {cmsgpack.unpack_one('\\1\\2', '1')}", "[-1, 2]"),
+    ("return redis.sha1hex(0.1) == redis.sha1hex('0.1')", "1"),
+    (
+        "\nerror('no')",
+        "ERR user_script:2: no script: e80c8b796e6a40d9d85ecad344f6e07d4da115b6, "
+        "on @user_script:2.",
+    ),
+]
+
+
+@pytest.mark.parametrize(("script", "answer"), AS_IN_REDIS)
+def test_arguments_are_coerced_and_checked_as_in_redis(script: str, answer: str) -> None:
+    assert evaluated(Keys(), script) == answer
 
 
 def test_scripts_see_nothing_by_which_they_could_get_out() -> None:
@@ -223,6 +264,18 @@ def test_unpack_refuses_arguments_out_of_range(arguments: str, error: str) -> No
 
 def test_unpack_takes_as_many_items_as_job_queues_pass() -> None:
     assert evaluated(Keys(), "return select('#', unpack({}, 1, 7900))") == "7900"
+
+
+@pytest.mark.release
+def test_redis_gives_the_expected_replies(tmp_path: Path) -> None:
+    async def compare(port: int) -> None:
+        async with wired(port) as wire:
+            for script, answer in AS_IN_REDIS:
+                found = await wire.ask("EVAL", script, "0")
+                assert (found.value if is_error(found) else told(found)) == answer
+
+    with real_server(tmp_path) as port:
+        asyncio.run(compare(port))
 
 
 def test_loadstring_names_its_chunk() -> None:
