@@ -242,32 +242,36 @@ class NotOneShard(InvalidArgument):
 
 
 class TransactionCount(InvalidArgument):
-    """The transaction is empty or has more than 512 checks and writes.
+    """The transaction is empty or has too many checks and writes.
+
+    The limit is 32,768 in total and 512 for one key. It is 512 in total for a snapshot or a fenced
+    transaction, and below feature level 6.
 
     Attributes:
         count: The number of checks and writes.
     """
 
-    def __init__(self, count: int) -> None:
-        super().__init__(
-            f"a transaction must have 1 to {TRANSACTION_OPERATIONS_MAX} checks and writes, "
-            f"not {count}"
-        )
+    def __init__(
+        self, count: int, *, limit: int = TRANSACTION_OPERATIONS_MAX, scope: str = ""
+    ) -> None:
+        rule = f"a transaction must have 1 to {limit} checks and writes {scope}"
+        super().__init__(f"{rule.rstrip()}, not {count}")
         self.count = count
 
 
 class TransactionTooLong(InvalidArgument):
-    """The keys and values of the transaction total more than 960 KiB.
+    """The keys and values of the transaction are too large.
+
+    The limit is 16 MiB in total and 960 KiB for one key. It is 960 KiB in total for a fenced
+    transaction, and below feature level 6.
 
     Attributes:
         length: The total size in bytes.
     """
 
-    def __init__(self, length: int) -> None:
-        super().__init__(
-            f"the keys and values of a transaction must total at most {TRANSACTION_BYTES_MAX} "
-            f"bytes, not {length}"
-        )
+    def __init__(self, length: int, *, limit: int = TRANSACTION_BYTES_MAX, scope: str = "") -> None:
+        rule = f"the keys and values of a transaction must total at most {limit} bytes {scope}"
+        super().__init__(f"{rule.rstrip()}, not {length}")
         self.length = length
 
 

@@ -29,11 +29,17 @@ BATCH_OPERATIONS_MAX: Final = 128
 BATCH_BYTES_MAX: Final = 1 * MIB
 """Maximum total size of the keys and values of a batch, which is one command in one log entry."""
 TRANSACTION_OPERATIONS_MAX: Final = 512
-"""Maximum number of checks and writes in a transaction."""
+"""Maximum number of checks and writes in one command of a transaction."""
 TRANSACTION_BYTES_MAX: Final = 960 * KIB
-"""Maximum total size of the keys and values of a transaction."""
+"""Maximum total size of the keys and values in one command of a transaction."""
+LARGE_TRANSACTION_OPERATIONS_MAX: Final = 32_768
+LARGE_TRANSACTION_BYTES_MAX: Final = 16 * MIB
+"""Limits on a transaction that takes several commands (`client/txn/large.py`).
+
+They bound how long its keys stay locked. Only the client checks them.
+"""
 PARTS_MAX: Final = 1024
-"""Maximum number of transactions that a shard holds prepared as a participant.
+"""Maximum number of prepared parts in a shard. Each piece of a large transaction is one.
 
 Further prepares are rejected.
 """

@@ -86,8 +86,8 @@ class TransactionChecker:
             case Prepare():
                 return {command.shard: [each.key for each in (*command.checks, *command.writes)]}
             case Finish():
-                held = self.map.parts.get((command.id, command.shard))
-                return {command.shard: [] if held is None else list(held.versions)}
+                held = self.map.held(command.id, command.shard)
+                return {command.shard: list(held[0].versions) if held else []}
             case Settle() | Forget():
                 return {}
 
@@ -104,7 +104,8 @@ class TransactionChecker:
         kind = type(command).__name__.lower()
         self._observer.probe(f"{kind} {answer.code.name}")
         what = f"group {gid}: {command} returned {answer} at index {index}"
-        if answer.code in NOT_HERE or answer.code in FORGOTTEN:
+        has_more = isinstance(command, Finish) and answer == LOCKED
+        if not has_more and (answer.code in NOT_HERE or answer.code in FORGOTTEN):
             if before != after:
                 self._observer.broke("X1", f"{what}, but modified a key")
             if answer == LOCKED and isinstance(command, Commit) and not self._taken(command):
@@ -114,9 +115,9 @@ class TransactionChecker:
             self._observer.broke("S9", f"{what}, but the group does not serve its shard")
         match command:
             case Finish(shard, id_, done):
-                if (id_, shard) in self.map.parts:
+                if self.map.held(id_, shard):
                     self.on_step("finish")
-                self.map.finished(id_, shard, done, after)
+                self.map.finished(id_, shard, done, after, is_last=not has_more)
             case Forget(_, ids):
                 if ids:
                     self.on_step("forget")

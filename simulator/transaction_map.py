@@ -68,7 +68,8 @@ class TransactionMap:
         now: Callable[[], float],
     ) -> None:
         self._broke, self._state_of, self._now = broke, state_of, now
-        self.parts: dict[tuple[TransactionId, int], PreparedPart] = {}
+        self.parts: dict[tuple[TransactionId, int, bytes], PreparedPart] = {}
+        """The parts by transaction, shard and smallest key. A large transaction has several."""
         self.outcomes: dict[TransactionId, None] = {}
         """The transactions whose home shard keeps a commit record for unfinished participants."""
         self._courses: dict[TransactionId, TransactionRecord] = {}
@@ -80,13 +81,21 @@ class TransactionMap:
         course = self._courses.get(id_)
         return None if course is None else course.done
 
+    def _places(self, id_: TransactionId, shard: int) -> list[tuple[TransactionId, int, bytes]]:
+        """Return the keys in `parts` of a shard's parts, in the order in which it finishes them."""
+        return sorted(place for place in self.parts if place[:2] == (id_, shard))
+
+    def held(self, id_: TransactionId, shard: int) -> list[PreparedPart]:
+        """Return a shard's parts of a transaction, in the order in which it finishes them."""
+        return [self.parts[place] for place in self._places(id_, shard)]
+
     # Locks
 
     def locked(
         self, key: bytes, *, writes: bool, but: TransactionId | None = None
     ) -> TransactionId | None:
         """Return the transaction whose lock blocks a write or a check of `key`, or None."""
-        for (id_, _), held in self.parts.items():
+        for (id_, _, _), held in self.parts.items():
             if id_ != but and (
                 key in held.versions or (writes and any(check.key == key for check in held.checks))
             ):
@@ -126,7 +135,7 @@ class TransactionMap:
         what = f"{id_} in shard {shard} (result {answer})"
         other = self.excluded(checks, writes, id_)
         if answer.code is Code.TAKEN:
-            if other is None and sum(at == shard for _, at in self.parts) < PARTS_MAX:
+            if other is None and sum(at == shard for _, at, _ in self.parts) < PARTS_MAX:
                 self._broke("X4", f"{what} hit a lock conflict, but none of its keys is locked")
             return
         if answer.code is not Code.OK and answer.code not in REFUSALS:
@@ -144,7 +153,8 @@ class TransactionMap:
             self._broke("X2", f"{what} was prepared after it committed")
         course.asked[shard] = None
         versions = dict(versions_of(writes, answer.facts))
-        self.parts[id_, shard] = PreparedPart(tuple(checks), tuple(writes), versions, self._now())
+        place = id_, shard, min(each.key for each in (*checks, *writes))
+        self.parts[place] = PreparedPart(tuple(checks), tuple(writes), versions, self._now())
 
     def committed(
         self, id_: TransactionId, others: Sequence[int], answer: Answer
@@ -163,16 +173,17 @@ class TransactionMap:
             return []
         made: list[tuple[Write, State]] = []
         for shard in dict.fromkeys((*course.asked, *others)):
-            held = self.parts.get((id_, shard))
-            if held is None:
+            held = self.held(id_, shard)
+            if not held:
                 self._broke("X1", f"{id_} committed without being prepared in shard {shard}")
                 continue
-            if held.writes and shard not in others:
+            if any(part.writes for part in held) and shard not in others:
                 self._broke(
                     "X1",
                     f"{id_} committed with participants {others}, but also writes to shard {shard}",
                 )
-            made += self._made(id_, held)
+            for part in held:
+                made += self._made(id_, part)
         if others:
             self.outcomes[id_] = None
         return made
@@ -190,13 +201,26 @@ class TransactionMap:
             yield write, (values[write.key], held.versions[write.key])
 
     def finished(
-        self, id_: TransactionId, shard: int, done: bool, rows: Mapping[bytes, State]
+        self,
+        id_: TransactionId,
+        shard: int,
+        done: bool,
+        rows: Mapping[bytes, State],
+        *,
+        is_last: bool = True,
     ) -> None:
-        """Check a participant that has learned the outcome. `rows` is the new state of its keys."""
-        held = self.parts.pop((id_, shard), None)
-        if held is None:
-            return
+        """Check a participant that has learned the outcome. `rows` is the new state of its keys.
+
+        Args:
+            is_last: Whether the shard reported that it has no further piece.
+        """
+        places = self._places(id_, shard)
         what = f"shard {shard} finished {id_} with done={done}"
+        if is_last is not (len(places) <= 1):
+            self._broke("X5", f"{what} and is_last={is_last}, but it had {len(places)} parts")
+        if not places:
+            return
+        held = self.parts.pop(places[0])
         if held.writes and done is not (self.is_done(id_) is True):
             self._broke("X3", f"{what}, but the decision was done={self.is_done(id_)}")
         self._compare(what, rows, "X2")
@@ -227,7 +251,7 @@ class TransactionMap:
 
     def _waits(self, id_: TransactionId) -> list[int]:
         """Return the participants that have not yet applied their writes."""
-        return [shard for (of, shard), held in self.parts.items() if of == id_ and held.writes]
+        return [shard for (of, shard, _), held in self.parts.items() if of == id_ and held.writes]
 
     def _decides(self, id_: TransactionId, done: bool, what: str) -> None:
         course = self._course(id_)
@@ -247,7 +271,7 @@ class TransactionMap:
     def left(self) -> str:
         """Describe leftover transaction state, or return "" if there is none."""
         if self.parts:
-            (id_, shard), held = next(iter(self.parts.items()))
+            (id_, shard, _), held = next(iter(self.parts.items()))
             return f"shard {shard} has been prepared for {id_} since {held.since:.3f}"
         return (
             f"the commit record of {next(iter(self.outcomes))} is still stored"

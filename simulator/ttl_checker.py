@@ -13,7 +13,7 @@ The checker knows the storage format of these records, but none of the code that
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -142,11 +142,26 @@ class TtlChecker:
         self, shard: ShardId, id_: TransactionId, at: At, lives: list[tuple[bytes, int, int]]
     ) -> None:
         """Record a prepared transaction's writes with a TTL, as (key, version, TTL in ms)."""
-        self._parts[shard, id_] = at, lives
+        self._parts.setdefault((shard, id_), (at, []))[1].extend(lives)
 
-    def finished(self, shard: ShardId, id_: TransactionId, now: At | None, *, done: bool) -> None:
-        """Start a finished transaction's TTLs now, or at its `Prepare` below feature level 4."""
+    def finished(
+        self,
+        shard: ShardId,
+        id_: TransactionId,
+        now: At | None,
+        pending: Container[bytes],
+        *,
+        done: bool,
+    ) -> None:
+        """Start a finished transaction's TTLs now, or at its `Prepare` below feature level 4.
+
+        Args:
+            pending: The keys that may belong to a piece that is still prepared.
+        """
         at, lives = self._parts.pop((shard, id_), (None, []))
+        if at is not None and (later := [life for life in lives if life[0] in pending]):
+            self._parts[shard, id_] = at, later
+            lives = [life for life in lives if life[0] not in pending]
         at = now or at
         for key, version, ttl in lives if done else ():
             assert at is not None
@@ -238,10 +253,9 @@ class TimedMachine(WatchedMachine):
         return answer
 
     def _prepare(self, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
-        parts = held.unfinished.parts
-        is_new = command.id not in parts
+        made = self.parts_made
         answer = super()._prepare(held, command, rows)
-        if self._first and self._heard is not None and is_new and command.id in parts:
+        if self._first and self._heard is not None and self.parts_made > made:
             versions = dict(versions_of(command.writes, answer.facts))
             lives = [(one.key, versions[one.key], one.ttl_ms) for one in command.writes]
             timed = [(key, version, ttl) for key, version, ttl in lives if ttl]
@@ -250,8 +264,9 @@ class TimedMachine(WatchedMachine):
 
     def _finish(self, held: HeldShard, command: Finish, rows: Rows) -> Answer:
         answer = super()._finish(held, command, rows)
-        if self._first and answer == DONE:
-            self.judge.finished(held.id, command.id, self._heard, done=command.done)
+        if self._first and answer in (DONE, LOCKED):
+            pending = held.unfinished.written if answer == LOCKED else ()
+            self.judge.finished(held.id, command.id, self._heard, pending, done=command.done)
         return answer
 
     def _prolong(self, held: HeldShard, command: Prolong, rows: Rows) -> Answer:

@@ -68,8 +68,9 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
         "a value, also after an append": f"0 to {most:,} bytes ({most // limits.MIB} MiB)",
         "a `batch`": f"1 to {limits.BATCH_OPERATIONS_MAX} writes; "
         f"{limits.BATCH_BYTES_MAX // limits.KIB:,} KiB of keys and values",
-        "a transaction": f"1 to {limits.TRANSACTION_OPERATIONS_MAX} checks and writes; "
-        f"{limits.TRANSACTION_BYTES_MAX // limits.KIB} KiB of keys and values",
+        "a transaction": f"1 to {limits.LARGE_TRANSACTION_OPERATIONS_MAX:,} checks and writes; "
+        f"{limits.LARGE_TRANSACTION_BYTES_MAX // limits.MIB} MiB of keys and values. For one key, "
+        f"{limits.TRANSACTION_OPERATIONS_MAX} and {limits.TRANSACTION_BYTES_MAX // limits.KIB} KiB",
         "a snapshot of keys": f"{limits.TRANSACTION_OPERATIONS_MAX} keys; "
         f"{limits.SNAPSHOT_BYTES_MAX // limits.MIB} MiB of values, "
         f"{grpc_kv.SNAPSHOT_BYTES_MAX // limits.MIB} MiB by gRPC",

@@ -79,6 +79,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     kv.KV_2: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     kv.KV_3: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     kv.KV_4: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    kv.KV_6: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     reads.READ: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     lists.LIST: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     ranges.LIST_RANGE: Rpc(AccessRule.KEYS, Startup.DEFERRED),

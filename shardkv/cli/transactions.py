@@ -88,7 +88,7 @@ def txn(request: Request, **given: Any) -> None:
     """Atomically apply all writes if all checks (--if-...) pass. The keys can be in any shards.
 
     Writes are applied in the order put, append, add, delete. Every option can be repeated. A
-    transaction is limited to 512 checks and writes and to 960 KiB of keys and values. One value can
+    transaction is limited to 32,768 checks and writes and 16 MiB of keys and values. One value can
     be `-`, which reads it from standard input.
 
     Exits with status 1 if a check fails, and 3 if the outcome is unknown.

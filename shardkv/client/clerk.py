@@ -218,6 +218,7 @@ class Clerk:
         """Queues in which this client's transaction functions wait for contended keys."""
         # Each of these is created on first use.
         self._transactions: Transactions | None = None
+        self._large: Transactions | None = None
         self._ttl: TtlClient | None = None
         self._fine_ttl: FineTtlClient | None = None
         self._range_deletes: RangeDeletes | None = None
@@ -268,7 +269,8 @@ class Clerk:
 
     async def close(self) -> None:
         """Fail pending operations as if they had timed out, and stop the client's tasks."""
-        for client in (self._ttl, self._fine_ttl, self._transactions, self._range_deletes):
+        engines = (self._ttl, self._fine_ttl, self._transactions, self._large, self._range_deletes)
+        for client in engines:
             if client is not None:
                 await client.close()
         self._operations.stop()
@@ -855,9 +857,10 @@ class Clerk:
     ) -> Done:
         """Apply the writes atomically if all checks hold, and otherwise write nothing.
 
-        A transaction may have up to 512 checks and writes, with 960 KiB of keys and values in
-        total. It is cheapest if one group serves all keys, which is always the case for keys with
-        the same `{tag}`. It can raise the same errors as `put`.
+        A transaction may have up to 32,768 checks and writes, with 16 MiB of keys and values in
+        total. It is cheapest if it has at most 512 of them and 960 KiB, and one group serves all
+        keys, which is always the case for keys with the same `{tag}`. It can raise the same errors
+        as `put`.
 
         Args:
             checks: `Version`, `Value` and `AtLeast` conditions on the state before the transaction.
@@ -1719,8 +1722,8 @@ class Clerk:
         session: ReadSession | None,
         timeout: float | None,
     ) -> Awaitable[Done]:
-        client = self.engine_for(writes)
         pending = transaction(self._loop.create_future(), checks, writes)
+        client = self._large_transactions() if pending.is_large else self.engine_for(writes)
         pending.marks = check_session(session, self._cluster)
         return client.transact(pending, timeout)
 
@@ -1732,6 +1735,15 @@ class Clerk:
         if self._transactions is None:
             self._transactions = self._operations.sibling_engine(Transactions)
         return self._transactions
+
+    def _large_transactions(self) -> Transactions:
+        """Return the engine for transactions that do not fit in one command."""
+        self._operations.expect_open()
+        if self._large is None:
+            from shardkv.client.txn.large import LargeTransactions  # Imported on first use.
+
+            self._large = self._operations.sibling_engine(LargeTransactions)
+        return self._large
 
     def _delete_all(
         self,

@@ -174,9 +174,8 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
                 "type": "array",
                 "maxItems": TRANSACTION_OPERATIONS_MAX,
                 "items": schema("TxnOperation"),
-                "description": "Applied in order; each write sees the effects of earlier ones. A "
-                f"transaction is limited to {TRANSACTION_OPERATIONS_MAX} checks and writes, "
-                "and to 960 KiB of keys and values.",
+                "description": "Applied in order; each write sees the effects of earlier ones. The "
+                "checks and writes of one key are limited to 960 KiB.",
             },
         },
         "additionalProperties": False,

@@ -6,9 +6,9 @@ applies it. Keys and rows in a command are bytes, and are preserved exactly.
 
 This module implements format 1. Format 2 is in `transaction_codec.py`, formats 3 and 4 are in
 `two_phase_codec.py` and `ttl_codec.py`, format 5 is in `hinted_codec.py`, and format 6 is in
-`range_delete_codec.py`. A group accepts a format only after all nodes support it. A command of a
-newer format or kind raises `StopReplica`, because a replica that guessed its meaning or skipped it
-would diverge from the others.
+`range_delete_codec.py` and `two_phase_codec.py`. A group accepts a format only after all nodes
+support it. A command of a newer format or kind raises `StopReplica`, because a replica that guessed
+its meaning or skipped it would diverge from the others.
 
 Results (`types.Answer`) are also encoded, because sessions and idempotency records store them.
 `decode_answer` decodes them.

@@ -360,7 +360,7 @@ class TransactionId(NamedTuple):
 class PreparedId(NamedTuple):
     """The identity of a transaction's `Prepare` within a participant shard's session.
 
-    A shard has only one part of each transaction, so the transaction ID is sufficient.
+    The pieces of a large transaction share it. Their sequence numbers distinguish them.
     """
 
     id: TransactionId
@@ -378,6 +378,8 @@ class Commit(NamedTuple):
     shard with the home shard first. All of those shards belong to one group. `others` lists, in
     ascending order, the participant shards that have already received a `Prepare`. `once` is
     allowed only for a single-shard transaction.
+
+    The `Commit` of a large transaction has no parts, and `others` includes the home shard.
     """
 
     shard: ShardId
@@ -435,6 +437,8 @@ class Prepare(NamedTuple):
     home_floor: int
     checks: tuple[Check, ...]
     writes: tuple[BatchWrite | Addition, ...]
+    is_piece: bool = False
+    """Whether this is a piece of a large transaction. Any shard may hold several of those."""
 
     @property
     def digest(self) -> bytes:
@@ -444,7 +448,8 @@ class Prepare(NamedTuple):
 class Finish(NamedTuple):
     """The second phase of two-phase commit: apply or discard a participant's prepared writes.
 
-    `done` is the home shard's decision. The command is idempotent.
+    `done` is the home shard's decision. The command is safe to repeat. It finishes one piece of a
+    large transaction, and its result is `LOCKED` as long as the shard has more of them.
     """
 
     shard: ShardId
@@ -766,8 +771,14 @@ def check_batch(writes: Sequence[BatchWrite]) -> None:
         raise BatchTooLong(length)
 
 
-def check_transaction(parts: Sequence[Part]) -> int:
+def check_transaction(
+    parts: Sequence[Part],
+    count_max: int = TRANSACTION_OPERATIONS_MAX,
+    length_max: int = TRANSACTION_BYTES_MAX,
+) -> int:
     """Validate a transaction, and return the total size of its keys and values in bytes.
+
+    The default limits are those of one command.
 
     Raises:
         TransactionCount: The transaction has no operations, or too many.
@@ -798,8 +809,8 @@ def check_transaction(parts: Sequence[Part]) -> int:
                 check_if_version(if_version)
             if ttl_ms:
                 check_ttl(ttl_ms)
-    if not 1 <= count <= TRANSACTION_OPERATIONS_MAX:
-        raise TransactionCount(count)
-    if length > TRANSACTION_BYTES_MAX:
-        raise TransactionTooLong(length)
+    if not 1 <= count <= count_max:
+        raise TransactionCount(count, limit=count_max)
+    if length > length_max:
+        raise TransactionTooLong(length, limit=length_max)
     return length

@@ -51,6 +51,8 @@ FINE_FORMAT: Final = 4
 
 See `needs_fine_grained_ttl`.
 """
+LARGE_FORMAT: Final = 6
+"""The format of the `Prepare` and `Commit` of a large transaction (`two_phase_codec.py`)."""
 RAISE: Final = 13
 COMMIT: Final = 31
 _ADD: Final = 5
@@ -74,6 +76,8 @@ def commit_format(command: Commit) -> int:
     can read the command.
     """
     home, _, _, _, parts, others, once = command
+    if not parts:
+        return LARGE_FORMAT
     oldest = LATER_FORMAT if others or once is not None else FORMAT
     for shard, _, writes in parts:
         if shard > home:

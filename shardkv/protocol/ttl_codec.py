@@ -38,7 +38,6 @@ from shardkv.protocol.commands import (
     Prepare,
     Prolong,
     check_ttl,
-    needs_fine_grained_ttl,
 )
 from shardkv.protocol.fields import (
     Plain,
@@ -53,6 +52,7 @@ from shardkv.protocol.fields import (
     whole,
 )
 from shardkv.protocol.transaction_codec import FINE_FORMAT, commit_format
+from shardkv.protocol.two_phase_codec import prepare_format
 from shardkv.types import Version
 
 FORMAT: Final = 3
@@ -88,7 +88,7 @@ def oldest_format(command: Commit | Prepare | Prolong) -> int:
     if isinstance(command, Commit):
         return commit_format(command)
     if isinstance(command, Prepare):
-        return FINE_FORMAT if needs_fine_grained_ttl(command.writes) else FORMAT
+        return prepare_format(command)
     short = [ttl for ttl in command.ttls if ttl and ttl < WHOLE_SECOND_MS]
     return FINE_FORMAT if short else FORMAT
 

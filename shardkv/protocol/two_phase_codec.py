@@ -12,6 +12,11 @@
 Prepare, Commit, Raise and Chunk use format 4 if one of their TTLs requires it or their rows need
 feature level 4.
 
+Format 6 adds large transactions, whose pieces each obey the limits of any other `Prepare`:
+
+    [6, 30, ...]                               Prepare of one piece, with the fields of format 3
+    [6, 31, home, session, seq, floor, [], [shard with pieces, ...], nil]                Commit
+
 Checks, writes and parts are encoded as in format 2 (`transaction_codec.py`). The last field of a
 write is the key's TTL in milliseconds, or nil.
 """
@@ -20,9 +25,10 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from shardkv.errors import BadCommand
-from shardkv.limits import OUTCOMES_MAX, SLOTS
+from shardkv.limits import OUTCOMES_MAX, SHARDS_MAX, SLOTS
 from shardkv.protocol.commands import (
     Command,
+    Commit,
     Finish,
     Forget,
     Part,
@@ -45,7 +51,9 @@ from shardkv.protocol.fields import (
     whole,
 )
 from shardkv.protocol.transaction_codec import (
+    COMMIT,
     FINE_FORMAT,
+    LARGE_FORMAT,
     checks_and_writes,
     is_numbered,
     plain_parts,
@@ -58,11 +66,18 @@ PREPARE: Final = 30
 _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 
 
+def prepare_format(command: Prepare) -> int:
+    """Return the oldest format that can represent the command."""
+    if command.is_piece:
+        return LARGE_FORMAT
+    return FINE_FORMAT if needs_fine_grained_ttl(command.writes) else FORMAT
+
+
 def _prepare_fields(command: Prepare) -> tuple[Any, ...]:
-    shard, session, seq, floor, id_, home_floor, checks, writes = command
+    shard, session, seq, floor, id_, home_floor, checks, writes, _ = command
     known_by = (*id_, home_floor)
     return (
-        FINE_FORMAT if needs_fine_grained_ttl(writes) else FORMAT,
+        prepare_format(command),
         PREPARE, shard, session, seq, floor, known_by, checks, write_rows(writes),
     )  # fmt: skip
 
@@ -71,22 +86,24 @@ def _prepare(fields: list[Any]) -> Prepare:
     shard, session, seq, floor, known_by, checks, writes = take(fields, "Prepare", 7)
     home, home_session, home_seq, home_floor = several(known_by, "transaction", 4)
     plain = plain_parts([[shard, checks, writes]])
+    is_piece = fields[0] == LARGE_FORMAT
     if (
         plain is not None
-        and fields[0] == FORMAT
+        and fields[0] != FINE_FORMAT
         and is_numbered(session, seq, floor)
         and is_numbered(home_session, home_seq, home_floor)
         and type(home) is int
         and 0 <= home < SLOTS
-        and home != shard
+        and (home != shard or is_piece)
     ):  # the common case
         id_ = _new(TransactionId, (home, home_session, home_seq))
-        return _new(Prepare, (shard, session, seq, floor, id_, home_floor, *plain[0][1:]))
+        return _new(Prepare, (shard, session, seq, floor, id_, home_floor, *plain[0][1:], is_piece))
     part = Part(shard_id(shard), *checks_and_writes(checks, writes, FORMAT))
     check_transaction((part,))
-    if fields[0] != (FINE_FORMAT if needs_fine_grained_ttl(part.writes) else FORMAT):
+    oldest = FINE_FORMAT if needs_fine_grained_ttl(part.writes) else FORMAT
+    if fields[0] != oldest and not is_piece:
         raise BadCommand(f"a Prepare with these TTLs must not be encoded in format {fields[0]}")
-    if home == shard:
+    if home == shard and not is_piece:
         raise BadCommand(
             "a Prepare must not target the home shard, whose part belongs in the Commit"
         )
@@ -99,6 +116,24 @@ def _prepare(fields: list[Any]) -> Prepare:
         integer("home floor", home_floor, 0, home_seq),
         part.checks,
         part.writes,
+        is_piece,
+    )
+
+
+def _large_commit(fields: list[Any]) -> Commit:
+    home, session, seq, floor, parts, others, once = take(fields, "Commit", 7)
+    if parts != [] or once is not None:
+        raise BadCommand("the Commit of a large transaction must have no parts or idempotency key")
+    shards = _participants(others)
+    if list(shards) != sorted(set(shards)) or shard_id(home) not in shards:
+        raise BadCommand("the participant shards must ascend and include the home shard")
+    return Commit(
+        home,
+        session_id(session),
+        integer("seq", seq, 1),
+        integer("floor", floor, 0, seq),
+        (),
+        shards,
     )
 
 
@@ -112,6 +147,7 @@ def _own_only(forget: Forget) -> None:
 
 
 _transaction_id: Final = array(TransactionId, shard_id, session_id, whole("seq", 1))
+_participants: Final = each("participant shards", shard_id, 1, SHARDS_MAX)
 PLAIN: Final[tuple[Plain, ...]] = (
     plain(Finish, FORMAT, 32, shard_id, _transaction_id, flag("commit flag")),
     plain(
@@ -128,4 +164,6 @@ FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
 DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
     (FORMAT, PREPARE): _prepare,
     (FINE_FORMAT, PREPARE): _prepare,
+    (LARGE_FORMAT, PREPARE): _prepare,
+    (LARGE_FORMAT, COMMIT): _large_commit,
 }

@@ -7,19 +7,19 @@ no I/O: `Connection` decides when each command runs and sends the replies.
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
-from shardkv.limits import KIB, MIB, TRANSACTION_OPERATIONS_MAX
+from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
 
 QUEUED_MAX: Final = 65_536
 """Maximum number of commands in one transaction."""
-QUEUED_BYTES_MAX: Final = 8 * MIB
+QUEUED_BYTES_MAX: Final = 24 * MIB
 """Maximum size of the commands in one transaction."""
 ALL_QUEUED_BYTES_MAX: Final = 64 * MIB
 """Maximum size of the queued commands of all connections together."""
 SMALL_TRANSACTION_BYTES: Final = 16 * KIB
 """A transaction up to this size is accepted even if `ALL_QUEUED_BYTES_MAX` has been reached."""
-WATCHED_MAX: Final = TRANSACTION_OPERATIONS_MAX
+WATCHED_MAX: Final = LARGE_TRANSACTION_OPERATIONS_MAX
 """Maximum number of keys that one connection can watch."""
 FAILED_WATCH: Final = b""
 """A marker among the watched keys that makes EXEC fail. No stored key has this name."""
@@ -101,7 +101,7 @@ class TransactionState:
 
     def check_watch_limit(self, keys: Sequence[bytes]) -> None:
         """Raise `ErrorReply` if watching these keys as well would exceed `WATCHED_MAX`."""
-        if len({*keys, *self.watched}) > WATCHED_MAX:
+        if len(self.watched) + len({key for key in keys if key not in self.watched}) > WATCHED_MAX:
             raise ErrorReply(f"ERR transaction too large: the limit is {WATCHED_MAX} keys")
 
     def watch(self, versions: Mapping[bytes, int]) -> None:

@@ -3,7 +3,8 @@
 A participant keeps its keys locked until it learns the transaction's outcome, which the client
 normally sends within milliseconds. If a prepared part still exists after 2 seconds, the
 participant's leader sends `Settle` to the home shard (coordinator), which aborts the transaction if
-it is still undecided. The leader then finishes the part accordingly.
+it is still undecided. The leader then finishes the part accordingly. A large
+transaction takes longer to prepare, so its pieces get 6 seconds.
 
 The home shard keeps a commit record until all participants have finished. If a record still exists
 after 5 seconds, the home shard's leader finishes every participant and deletes the record.
@@ -16,6 +17,7 @@ concurrently (`statemachine/two_phase_commit.py`).
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -34,11 +36,14 @@ log = logging.getLogger("shardkv.settling")
 
 LOOK_SECONDS: Final = 0.5
 PART_SECONDS: Final = 2.0
+PIECE_SECONDS: Final = 6.0
 OUTCOME_SECONDS: Final = 5.0
 ASK_SECONDS: Final = 5.0
 """Timeout of one request to a shard. A later scan retries it."""
 AT_ONCE: Final = 64
 """Maximum number of transactions that one leader resolves concurrently."""
+PIECES_AT_ONCE: Final = 4
+"""Maximum number of pieces that it finishes concurrently. They may share one log entry."""
 
 SHOWN_MAX: Final = 3
 """Maximum number of locked keys listed in a warning."""
@@ -60,6 +65,7 @@ class TransactionResolver:
         self._errands = errands
         self._loop = asyncio.get_running_loop()
         self._under_way: dict[_Left, asyncio.Task[None]] = {}
+        self._finishing_pieces = asyncio.Semaphore(PIECES_AT_ONCE)
         self._begun: dict[_Left, float] = {}  # time of each item's last attempt
         self.unheard: dict[_Left, str] = {}
         """The last error for each part whose home shard is unresponsive. Its keys remain locked."""
@@ -118,7 +124,8 @@ class TransactionResolver:
             for shard, id_, floor in list(machine.parts()):
                 left = (shard, id_)
                 since[left] = before.get(left, now)
-                if now - since[left] >= PART_SECONDS:
+                seconds = PIECE_SECONDS if machine.is_large(shard, id_) else PART_SECONDS
+                if now - since[left] >= seconds:
                     due.append((left, partial(self._settle, shard, id_, floor)))
             for id_, others in list(machine.outcomes()):
                 left = (id_.home, id_)
@@ -158,7 +165,9 @@ class TransactionResolver:
         log.info(
             "shard %d: resolving %s, which its client abandoned (committed: %s)", shard, id_, done
         )
-        await self._ask(Finish(shard, id_, done))
+        is_large = self._server.machine.is_large(shard, id_)
+        async with self._finishing_pieces if is_large else nullcontext():
+            await self._ask(Finish(shard, id_, done))
         self.settled += 1
 
     async def _finish(self, id_: TransactionId, others: tuple[ShardId, ...]) -> None:

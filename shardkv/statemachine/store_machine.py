@@ -73,7 +73,7 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.protocol.files import HEAD
-from shardkv.protocol.transaction_codec import commit_format
+from shardkv.protocol.transaction_codec import LARGE_FORMAT, commit_format
 from shardkv.protocol.ttl_codec import FORMAT, oldest_format
 from shardkv.statemachine import transactions
 from shardkv.statemachine.idempotency import (
@@ -720,6 +720,10 @@ class StoreMachine(OwnedShards):
             if held.unfinished.outcomes and held.serves:
                 yield from held.unfinished.outcomes.items()
 
+    def is_large(self, shard: ShardId, id_: TransactionId) -> bool:
+        """Return whether the shard holds pieces of this transaction."""
+        return id_ in self._shards[shard].unfinished.pieces
+
     def locked_keys(self, shard: ShardId) -> tuple[bytes, ...]:
         """Return the shard's write-locked keys, for diagnostics."""
         return tuple(self._shards[shard].unfinished.written)
@@ -781,6 +785,8 @@ class StoreMachine(OwnedShards):
     def _commit(self, home: HeldShard, command: Commit, rows: Rows) -> Answer:
         """Apply a transaction atomically and at most once, and record the decision."""
         if self.level < two_phase_codec.FORMAT and self.level < commit_format(command):
+            return Answer(Code.TOO_EARLY, (self.level,))
+        if not command.parts and self.level < LARGE_FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not home.serves:
             return self._elsewhere(home)
@@ -927,7 +933,7 @@ class StoreMachine(OwnedShards):
 
     def _prepare(self, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
         """Check and lock the keys and store the pending writes, or reject the part permanently."""
-        if self.level < two_phase_codec.FORMAT:
+        if self.level < (LARGE_FORMAT if command.is_piece else two_phase_codec.FORMAT):
             return Answer(Code.TOO_EARLY, (self.level,))
         id_ = command.id
         if id_.home >= self.nshards or id_.seq >= command.home_floor + self._window:
@@ -949,12 +955,9 @@ class StoreMachine(OwnedShards):
 
     def _keep(self, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
         """Validate and store a prepared part. The result's facts are as for a `Commit`."""
-        unfinished, writes = held.unfinished, command.writes
-        if (
-            command.id in unfinished.parts
-            or not unfinished.has_room
-            or unfinished.excludes(command.checks, writes)
-        ):
+        unfinished, id_, writes = held.unfinished, command.id, command.writes
+        is_piece = command.is_piece
+        if not unfinished.admits(id_, is_piece) or unfinished.excludes(command.checks, writes):
             return _TAKEN
         untrue = transactions.first_failed_check(rows, held.data_prefix, command.checks)
         if untrue is not None:
@@ -979,13 +982,13 @@ class StoreMachine(OwnedShards):
         if highest != (held.highest, held.highest_deleted):
             held.store_versions(rows)
         checked = tuple(sorted({check.key for check in command.checks})) if command.checks else ()
-        unfinished.keep(rows, PreparedPart(command.id, command.home_floor, checked, tuple(kept)))
+        unfinished.keep(rows, PreparedPart(id_, command.home_floor, checked, tuple(kept), is_piece))
         held.note()
         self.parts_made += 1
         return Answer(Code.OK, tuple(facts))
 
     def _finish(self, held: HeldShard, command: Finish, rows: Rows) -> Answer:
-        """Commit or abort a prepared part. Do nothing if the part does not exist."""
+        """Commit or abort a prepared part, or one piece. Do nothing if there is none."""
         if self.level < two_phase_codec.FORMAT:
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
@@ -997,6 +1000,8 @@ class StoreMachine(OwnedShards):
             late = self.level >= LATE_BIRTH_LEVEL
             for write in part.writes if command.done else ():
                 _do(held, write, rows, late=late)
+            if part.is_piece and command.id in held.unfinished.parts:
+                return LOCKED  # the sender repeats the command for the next piece
         return DONE
 
     # Key expiry

@@ -40,6 +40,12 @@ decision, and then sends `Finish` itself. The protocol has the following propert
    aborted. A recovery advances the session counter by 2^32, so sessions from before it are
    recognizable. A command that would make a decision in such a session is rejected, unless its
    result is already recorded.
+7. *A large transaction is atomic although no command holds all of it* (`client/txn/large.py`). Each
+   of its *pieces* is a prepared part of its own, and a shard may hold several, even the home shard.
+   A `Finish` removes one piece, so it takes no longer than any other `Finish`. Its result is OK
+   only when the shard has no piece left, so the commit record outlives every piece. Each piece
+   keeps its locks until it is applied, which preserves property 3. Every replica finishes the
+   pieces in the order of their smallest keys, which depends only on the rows.
 
 Lock compatibility:
 
@@ -55,11 +61,13 @@ slot, so that deleted rows do not build up a long range of tombstones:
 
 ===============  ===================================================================================
 `p` u16 slot     a prepared part: format, transaction ID, the session's floor in the home shard, the
-                 checked keys, and [operation, key, value, version, ttl, due] for each write
+                 checked keys, and [operation, key, value, version, ttl, due] for each write. The
+                 format is 2 for a piece, which requires feature level 6, and otherwise 1
 `o` u16 slot     a commit record: format, transaction ID, the participant shards
 ===============  ===================================================================================
 """
 
+from bisect import insort
 from collections.abc import Callable, Iterable
 from struct import Struct
 from typing import Any, Final, NamedTuple
@@ -78,6 +86,7 @@ _PARTS: Final = b"p"
 _END: Final = b"q"
 _SLOT: Final = Struct(">H")
 _FORMAT: Final = 1
+_PIECE_FORMAT: Final = 2
 CACHED_BYTES_MAX: Final = 1024
 """Maximum total size of the keys and values of a part that is cached in memory."""
 CACHED_KEYS_MAX: Final = 32
@@ -113,6 +122,7 @@ class PreparedPart(NamedTuple):
     home_floor: int
     checked: tuple[bytes, ...]
     writes: tuple[PreparedWrite, ...]
+    is_piece: bool = False
 
     def encode(self) -> bytes:
         return encode_part(self)
@@ -133,6 +143,7 @@ class TransactionTable:
         "ending",
         "outcomes",
         "parts",
+        "pieces",
         "written",
     )
 
@@ -143,6 +154,8 @@ class TransactionTable:
     def _clear(self) -> None:
         self.parts: dict[TransactionId, int] = {}
         """The prepared transactions, each with the floor of its session in the home shard."""
+        self.pieces: dict[TransactionId, list[tuple[bytes, int]]] = {}
+        """The prepared large transactions, with the smallest key and the slot of each piece."""
         self.ending: set[TransactionId] = set()
         """The prepared transactions that set a TTL on some key."""
         self._kept: dict[TransactionId, PreparedPart] = {}  # cache of the small parts
@@ -166,7 +179,11 @@ class TransactionTable:
             slot = _SLOT.unpack(key[len(self._prefix) + 1 :])[0]
             if kind == _PARTS:
                 part = decode_part(key, row)
-                self._part_slots.put(part.id, slot)
+                if part.is_piece:
+                    self._part_slots.taken.add(slot)
+                    self._add_piece(part, slot)
+                else:
+                    self._part_slots.put(part.id, slot)
                 self._lock(part)
             else:
                 id_, others = decode_outcome(key, row)
@@ -200,30 +217,45 @@ class TransactionTable:
 
     # Prepared parts
 
-    @property
-    def has_room(self) -> bool:
-        """Whether the shard can accept another prepared part."""
-        return len(self.parts) < PARTS_MAX
+    def admits(self, id_: TransactionId, is_piece: bool) -> bool:
+        """Return whether the shard has room for a part. Only pieces may share an ID."""
+        if id_ in self.parts and not (is_piece and id_ in self.pieces):
+            return False
+        return len(self._part_slots.taken) < PARTS_MAX
 
     def keep(self, rows: Rows, part: PreparedPart) -> None:
         """Store a part and lock its keys. The caller must have checked for lock conflicts."""
-        key = self._prefix + _PARTS + _SLOT.pack(self._part_slots.take(part.id))
-        if _is_small(part):
+        if part.is_piece:
+            slot = self._part_slots.take_any()
+            self._add_piece(part, slot)
+        else:
+            slot = self._part_slots.take(part.id)
+        key = self._prefix + _PARTS + _SLOT.pack(slot)
+        if not part.is_piece and _is_small(part):
             self._kept[part.id] = part
             rows.put_late(key, part)
         else:
             rows.put(key, encode_part(part))
         self._lock(part)
 
+    def _add_piece(self, piece: PreparedPart, slot: int) -> None:
+        smallest = min([*piece.checked, *[write.key for write in piece.writes]])
+        insort(self.pieces.setdefault(piece.id, []), (smallest, slot))
+
     def take(self, rows: Rows, id_: TransactionId) -> PreparedPart | None:
-        """Remove a transaction's part, unlock its keys and return it, or None if it is absent."""
+        """Remove a transaction's part or next piece, unlock its keys, and return it or None."""
         if id_ not in self.parts:
             return None
-        key = self._prefix + _PARTS + _SLOT.pack(self._part_slots.free(id_))
+        pieces = self.pieces.get(id_) if self.pieces else None
+        slot = self._part_slots.release(pieces.pop(0)[1]) if pieces else self._part_slots.free(id_)
+        key = self._prefix + _PARTS + _SLOT.pack(slot)
         part = self._kept.pop(id_, None) or decode_part(key, rows.get(key) or b"")
         rows.delete(key)
-        del self.parts[id_]
-        self.ending.discard(id_)
+        if not pieces:
+            del self.parts[id_]
+            self.ending.discard(id_)
+            if pieces is not None:
+                del self.pieces[id_]
         for write in part.writes:
             self.written.pop(write.key, None)
         for checked in part.checked:
@@ -254,26 +286,33 @@ class TransactionTable:
 class _Slots:
     """Assigns each transaction the lowest free slot, identically on every replica."""
 
-    __slots__ = ("_low", "_of", "_taken")
+    __slots__ = ("_low", "_of", "taken")
 
     def __init__(self) -> None:
         self._of: dict[TransactionId, int] = {}
-        self._taken: set[int] = set()
+        self.taken: set[int] = set()
         self._low = 0  # no slot below it is free
 
     def put(self, id_: TransactionId, slot: int) -> None:
         self._of[id_] = slot
-        self._taken.add(slot)
+        self.taken.add(slot)
 
     def take(self, id_: TransactionId) -> int:
-        while self._low in self._taken:
+        slot = self._of[id_] = self.take_any()
+        return slot
+
+    def take_any(self) -> int:
+        """Take a slot that the caller keeps track of and passes to `release`."""
+        while self._low in self.taken:
             self._low += 1
-        self.put(id_, self._low)
+        self.taken.add(self._low)
         return self._low
 
     def free(self, id_: TransactionId) -> int:
-        slot = self._of.pop(id_)
-        self._taken.remove(slot)
+        return self.release(self._of.pop(id_))
+
+    def release(self, slot: int) -> int:
+        self.taken.remove(slot)
         self._low = min(self._low, slot)
         return slot
 
@@ -291,13 +330,13 @@ def _is_small(part: PreparedPart) -> bool:
 
 
 def encode_part(part: PreparedPart) -> bytes:
-    return msgpack.packb((_FORMAT, *part))
+    return msgpack.packb((_PIECE_FORMAT if part.is_piece else _FORMAT, *part[:-1]))
 
 
 def decode_part(key: bytes, row: bytes) -> PreparedPart:
-    id_, home_floor, checked, writes = _fields(key, row, 4)
+    version, id_, home_floor, checked, writes = _fields(key, row, 4, _PIECE_FORMAT)
     kept = [PreparedWrite(Op(fields[0]), *fields[1:]) for fields in writes]
-    return PreparedPart(_id(id_), home_floor, tuple(checked), tuple(kept))
+    return PreparedPart(_id(id_), home_floor, tuple(checked), tuple(kept), version != _FORMAT)
 
 
 def encode_outcome(id_: TransactionId, others: tuple[ShardId, ...]) -> bytes:
@@ -305,7 +344,7 @@ def encode_outcome(id_: TransactionId, others: tuple[ShardId, ...]) -> bytes:
 
 
 def decode_outcome(key: bytes, row: bytes) -> tuple[TransactionId, tuple[ShardId, ...]]:
-    id_, others = _fields(key, row, 2)
+    _, id_, others = _fields(key, row, 2, _FORMAT)
     return _id(id_), tuple(others)
 
 
@@ -314,8 +353,8 @@ def _id(fields: list[Any]) -> TransactionId:
     return TransactionId(ShardId(home), SessionId(session), seq)
 
 
-def _fields(key: bytes, row: bytes, count: int) -> list[Any]:
-    """Return the fields after the format number, without validating their contents.
+def _fields(key: bytes, row: bytes, count: int, newest: int) -> list[Any]:
+    """Return the format number and the `count` fields after it, without validating their contents.
 
     Raises:
         RowDamaged: The row is empty, or has the wrong format or number of fields.
@@ -323,6 +362,6 @@ def _fields(key: bytes, row: bytes, count: int) -> list[Any]:
     if not row:
         raise RowDamaged(key, row)
     fields = msgpack.unpackb(row)
-    if type(fields) is not list or fields[0] != _FORMAT or len(fields) != 1 + count:
+    if type(fields) is not list or fields[0] not in (_FORMAT, newest) or len(fields) != 1 + count:
         raise RowDamaged(key, row)
-    return fields[1:]
+    return fields

@@ -161,6 +161,15 @@ RANGES: tuple[store.Command, ...] = (
     store.DeleteRange(ShardId(3), SessionId(8), 6, 4, b"", b"", None, 16),
     store.Raise(6),
 )
+LARGE_ID = store.TransactionId(ShardId(3), SessionId(8), 5)
+LARGE: tuple[store.Command, ...] = (
+    store.Prepare(
+        ShardId(3), SessionId(8), 6, 4, LARGE_ID, 4,
+        (store.Check(store.CheckKind.VERSION, b"cart/7", 2),),
+        (store.BatchWrite(store.Op.PUT, b"cart/7", b"tea", None, 500),), is_piece=True,
+    ),
+    store.Commit(ShardId(3), SessionId(8), 5, 4, (), (ShardId(1), ShardId(3))),
+)  # fmt: skip
 TO_KEEP = hinted_handoff.Question(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
 TOLD = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.KEPT, node="n1")
 ABOUT = hinted_handoff.HintQueueStatus("n1", ("cart/",), keys=3, size=640, age_ms=12_000, damaged=1)
@@ -430,7 +439,7 @@ def samples() -> dict[str, Sample]:
         lambda raw: decode_entry(ENTRY._replace(data=raw)),
         [b"a", b"b"],
     )
-    for number, command in enumerate((*STORE, *FINE, OWNED, *HINTED, *RANGES), 1):
+    for number, command in enumerate((*STORE, *FINE, OWNED, *HINTED, *RANGES, *LARGE), 1):
         name = f"log: store's command {number} {type(command).__name__}"
         found[name] = (encode(command), decode, command)
     step = StepResult(256, b"cart/\0\0\0seven")
@@ -551,6 +560,10 @@ def _on_disk() -> dict[str, Sample]:
         "disk: part of a transaction": (
             two_phase_commit.encode_part(PART),
             lambda raw: two_phase_commit.decode_part(b"", raw), PART
+        ),
+        "disk: piece of a large transaction": (
+            two_phase_commit.encode_part(PART._replace(is_piece=True)),
+            lambda raw: two_phase_commit.decode_part(b"", raw), PART._replace(is_piece=True)
         ),
         "disk: part of a transaction that keeps an end": (
             two_phase_commit.encode_part(KEEPING),

@@ -120,6 +120,7 @@ class PrepareAll(NamedTuple):
     number: AllocatedId
     parts: tuple[Part, ...]
     seconds: float
+    are_pieces: bool = False
 
 
 class Decide(NamedTuple):
@@ -234,6 +235,7 @@ class Coordinator:
         self._rng = rng
         self._home = shares[0].part.shard
         self._alone = False  # Whether the `Commit` may contain only the home shard's own part.
+        self._in_pieces = False  # Whether it may contain no part at all (`large.py`).
         self._attempts = 0
         self._trouble = "no node responded"
 
@@ -300,8 +302,14 @@ class Coordinator:
                 return (yield from self._decide(number, found, away, tally))
             error = self._refused(here, found)
         yield Release(number)  # W1: no `Commit` was sent with this ID, and none will be.
-        yield RunInBackground(_finish(number.id, away, done=False))
+        yield RunInBackground(self._announce(number.id, away, done=False))
         return error
+
+    def _announce(
+        self, transaction: TransactionId, away: Sequence[ShardPart], *, done: bool
+    ) -> "Generator[Step, Any, None]":
+        """Return the steps that send the outcome to the participants."""
+        return _finish(transaction, away, done=done)
 
     def _prepare(
         self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
@@ -322,7 +330,7 @@ class Coordinator:
         """Return whether a part goes in the `Commit` because the home's group serves its shard."""
         shard = share.part.shard
         if shard == self._home:
-            return True
+            return not self._in_pieces
         return not self._alone and groups[shard] == groups[self._home] != NO_GROUP
 
     def _too_early(self, why: str, groups: Mapping[ShardId, GroupId]) -> ShardKVError | None:
@@ -369,12 +377,15 @@ class Coordinator:
             return None
         if reply.code in _TAKEN:
             keys = [
-                each.key for share in shares for each in (*share.part.checks, *share.part.writes)
+                each.key
+                for share in shares or self._shares
+                for each in (*share.part.checks, *share.part.writes)
             ]
             shown = ", ".join([repr(key)[1:] for key in keys[:3]])
             self._trouble = f"another transaction held {shown}{' ...' * (len(keys) > 3)}"
             return None
-        return error_of(refusal(shares, reply), shard=shares[0].part.shard, group=NO_GROUP)
+        shard = shares[0].part.shard if shares else self._home
+        return error_of(refusal(shares, reply), shard=shard, group=NO_GROUP)
 
     def _decide(
         self,
@@ -385,7 +396,7 @@ class Coordinator:
     ) -> "Generator[Step, Any, Done | ShardKVError | None]":
         """Send the `Commit`, and finish the transaction according to the home shard's response."""
         parts = tuple([share.part for share in here])
-        others = tuple(sorted([share.part.shard for share in away]))
+        others = tuple(sorted({share.part.shard for share in away}))
         commit = Decide(number, parts, others, self._left)
         reply = yield from self._patiently(commit)
         done = isinstance(reply, Answer) and reply.code is Code.OK
@@ -397,14 +408,14 @@ class Coordinator:
                 if isinstance(settled, Answer) and settled.code is Code.GONE:
                     # A participant that is still prepared implies an abort. After a commit, the
                     # home shard would still have the outcome (W5).
-                    yield RunInBackground(_finish(number.id, away, done=False))
+                    yield RunInBackground(self._announce(number.id, away, done=False))
                 if isinstance(reply, NotAllowed):  # Every attempt of the `Commit` was denied.
                     return reply
                 return OutcomeUnknown(
                     "the home shard no longer knows whether the transaction committed"
                 )
             done = settled.facts == (1,)
-        yield RunInBackground(_finish(number.id, away, done=done))
+        yield RunInBackground(self._announce(number.id, away, done=done))
         if done and (not isinstance(reply, Answer) or reply.code is not Code.OK):
             # Resend it to get the recorded result.
             reply = yield commit._replace(seconds=self._left)

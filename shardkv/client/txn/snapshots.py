@@ -15,9 +15,10 @@ succeeds. A second transaction then locks the home shard's keys (`HomeShardLock`
 different home shard and is never committed. Correctness does not depend on it: if it is resolved
 early, a check fails and the snapshot restarts.
 
-These are the only coordinators that wait while holding locks, namely for shards that other
-transactions are about to write. This cannot deadlock, because a transaction that meets a snapshot's
-lock releases all of its own, and snapshot locks do not exclude each other.
+These coordinators wait while holding locks, namely for shards that other transactions are about to
+write. This cannot deadlock, because a transaction that meets a snapshot's lock releases all of its
+own, and snapshot locks do not exclude each other. A large transaction (`large.py`) waits too, but
+every wait ends after `TURNS` attempts.
 """
 
 import asyncio
@@ -46,7 +47,7 @@ from shardkv.client.txn.coordinator import (
     Step,
 )
 from shardkv.client.txn.optimistic import RetryPolicy
-from shardkv.client.txn.transaction import ShardPart, Tally, split_by_shard
+from shardkv.client.txn.transaction import ShardPart, Tally, Write, split_by_shard
 from shardkv.errors import CheckFailed, InvalidArgument, OutcomeUnknown, SessionError, ShardKVError
 from shardkv.file_errors import IsAFile
 from shardkv.limits import SNAPSHOT_BYTES_MAX
@@ -192,11 +193,13 @@ STILL_SECONDS: Final = 1.0
 Read = Callable[[], Awaitable[Sequence[Row]]]
 
 
-class _WaitingCoordinator(Coordinator):
-    """A coordinator that takes only read locks, and waits for writers instead of aborting."""
+class WaitingCoordinator(Coordinator):
+    """A coordinator that waits briefly for locked keys instead of aborting."""
 
-    def __init__(self, shares: Sequence[ShardPart], **more: Any) -> None:
-        super().__init__(shares, (), **more)
+    def __init__(
+        self, shares: Sequence[ShardPart], writes: Sequence[Write] = (), **more: Any
+    ) -> None:
+        super().__init__(shares, writes, **more)
         self._alone = True
 
     @property
@@ -206,10 +209,17 @@ class _WaitingCoordinator(Coordinator):
     def _prepare(
         self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
     ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
+        return self._prepare_waiting(number, away, tally)
+
+    def _prepare_waiting(
+        self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
+    ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
+        """Prepare these parts concurrently, and retry those whose keys are locked."""
         left = list(away)
         for turn in range(TURNS):
             seconds = min(PREPARE_SECONDS, self._left)
-            replies = yield PrepareAll(number, tuple([share.part for share in left]), seconds)
+            parts = tuple([share.part for share in left])
+            replies = yield PrepareAll(number, parts, seconds, self._in_pieces)
             taken = [
                 share
                 for share, reply in zip(left, replies, strict=True)
@@ -232,7 +242,7 @@ class _WaitingCoordinator(Coordinator):
         return False, self._refused(left, Answer(Code.TAKEN))
 
 
-class LockedSnapshot(_WaitingCoordinator):
+class LockedSnapshot(WaitingCoordinator):
     """A coordinator that reads keys while they are locked. This class performs no I/O.
 
     Args:
@@ -288,7 +298,7 @@ class LockedSnapshot(_WaitingCoordinator):
         ]
 
 
-class HomeShardLock(_WaitingCoordinator):
+class HomeShardLock(WaitingCoordinator):
     """Locks keys in one shard while a callback runs, and then aborts to release them.
 
     Args:

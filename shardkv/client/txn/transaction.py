@@ -24,7 +24,13 @@ from shardkv.client.engine.arguments import (
 from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.limits import INTEGER_MAX
+from shardkv.limits import (
+    INTEGER_MAX,
+    LARGE_TRANSACTION_BYTES_MAX,
+    LARGE_TRANSACTION_OPERATIONS_MAX,
+    TRANSACTION_BYTES_MAX,
+    TRANSACTION_OPERATIONS_MAX,
+)
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     Addition,
@@ -135,7 +141,7 @@ Unnumbered: TypeAlias = Commit | Finish | Settle | Forget
 class TransactionPending(Pending):
     """A transaction that one group may be able to commit alone. `shard` is its home shard."""
 
-    __slots__ = ("checks", "held_up", "is_done", "shares", "together_in", "writes")
+    __slots__ = ("checks", "held_up", "is_done", "is_large", "shares", "together_in", "writes")
 
     def __init__(
         self,
@@ -159,7 +165,9 @@ class TransactionPending(Pending):
         # A configuration in which one group has all keys.
         self.together_in: ShardConfig | None = None
         self.is_done = False  # Known to have committed, but the versions are not known yet.
-        self.size = OPERATION_OVERHEAD_BYTES * (len(checks) + len(writes)) + length
+        count = len(checks) + len(writes)
+        self.size = OPERATION_OVERHEAD_BYTES * count + length
+        self.is_large = count > TRANSACTION_OPERATIONS_MAX or length > TRANSACTION_BYTES_MAX
 
     def place(self, routing: Routing) -> ShardId:
         self.shares = split_by_shard(self.checks, self.writes, routing)
@@ -234,7 +242,7 @@ class FinishPending(ControlPending):
 class PreparePending(Pending):
     """A `Prepare`, which is deduplicated like a write by the client's session in its shard."""
 
-    __slots__ = ("home_floor", "id", "part")
+    __slots__ = ("home_floor", "id", "is_piece", "part")
 
     def __init__(
         self,
@@ -243,12 +251,14 @@ class PreparePending(Pending):
         home_floor: int,
         part: Part,
         marks: ReadSession | None = None,
+        is_piece: bool = False,
     ) -> None:
         super().__init__(future, b"", _PUT)
         self.marks = marks
         self.id = transaction
         self.home_floor = home_floor
         self.part = part
+        self.is_piece = is_piece
         self.shard = part.shard
         self.size += _size_of(part)
 
@@ -269,6 +279,7 @@ class PreparePending(Pending):
                 self.home_floor,
                 checks,
                 writes,
+                self.is_piece,
             )
         )
 
@@ -431,5 +442,6 @@ def transaction(
     future: "asyncio.Future[Any]", checks: Sequence[Check], writes: Sequence[Write]
 ) -> TransactionPending:
     """Build a pending transaction. Raise `InvalidArgument` if it exceeds a limit."""
-    length = check_transaction([Part(ShardId(0), tuple(checks), tuple(writes))])
+    parts = [Part(ShardId(0), tuple(checks), tuple(writes))]
+    length = check_transaction(parts, LARGE_TRANSACTION_OPERATIONS_MAX, LARGE_TRANSACTION_BYTES_MAX)
     return TransactionPending(future, tuple(checks), tuple(writes), length)

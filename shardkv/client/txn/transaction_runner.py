@@ -53,7 +53,7 @@ from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import Commit, Finish, Forget, Settle, TransactionId
 from shardkv.protocol.kv import KV_3, Result
 from shardkv.transactions import Done
-from shardkv.types import Answer, Code
+from shardkv.types import LOCKED, Answer, Code
 
 OLD_SECONDS: Final = 1.0
 """How long a group may take to find that all nodes now support two-phase commit.
@@ -206,6 +206,10 @@ class ControlOperations(Operations):
             result, Answer
         ):
             super()._not_done(gid, pending, result)
+        elif result == LOCKED and isinstance(pending, ControlPending):
+            if isinstance(pending.command, Finish):
+                pending.locks_met = 0  # The shard finished a piece, so the next needs no backoff.
+            self._met_lock(pending)
         elif result.code is Code.TOO_EARLY:
             self._park(pending)
         elif result.code is Code.SESSION_EXPIRED and isinstance(pending, ControlPending):
@@ -495,10 +499,10 @@ class _Run:
         return self._ask((pending,), self._left, self._numbered)
 
     def _prepare_all(self, step: PrepareAll) -> Any:
-        number, parts, seconds = step
-        loop = self._runner.loop
+        number, parts, seconds, are_pieces = step
+        loop, marks = self._runner.loop, self._marks
         prepares = [
-            PreparePending(loop.create_future(), number.id, number.floor, part, self._marks)
+            PreparePending(loop.create_future(), number.id, number.floor, part, marks, are_pieces)
             for part in parts
         ]
         return self._ask(prepares, seconds)

@@ -75,7 +75,7 @@ def test_each_kind_of_check_and_keys_that_are_no_text(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("path", "body", "says"),
     [
-        ("/txn", {}, "1 to 512"),
+        ("/txn", {}, "1 to 32768"),
         (
             "/txn",
             {"if": [{"key": "a", "version": 1, "value": "x"}]},

@@ -114,6 +114,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         kv.KV_2: kv.encode_frame(gid, 0, [commit]),
         kv.KV_3: kv.encode_frame(gid, 0, [encode(Prolong(0, ((key, 1),)))]),
         kv.KV_4: kv.encode_frame(gid, 0, [commit]),
+        kv.KV_6: kv.encode_frame(gid, 0, [commit]),
         hinted_handoff.KEEP: hinted_handoff.encode_question(
             hinted_handoff.Question(hinted_handoff.HintedOp.PUT, key, b"1", 1000)
         ),

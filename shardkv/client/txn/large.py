@@ -1,0 +1,188 @@
+"""Large transactions: those that do not fit in one command.
+
+One command holds at most 512 checks and writes and 960 KiB. That limit bounds frames, log entries,
+recorded results, the rows of prepared parts, and the time for which one command blocks a replica. A
+larger transaction leaves all of these as they are. The client cuts it into *pieces* within the
+limit, and commits them with two-phase commit even if one group serves all keys. Every piece is
+prepared, including those of the home shard, so the `Commit` carries only the decision.
+
+In addition to the invariants of `coordinator.py` and `statemachine/two_phase_commit.py`:
+
+- **W6.** All checks and writes of one key are in one piece, in the caller's order. Pieces therefore
+  never conflict with each other, and the order in which they run does not affect the result.
+- **W7.** The `Commit` is sent only after every piece has been prepared.
+- **W8.** One transaction has at most one *wave* of pieces in flight, whether it prepares or
+  finishes them. A wave takes a replica tens of milliseconds, and heartbeats and other clients'
+  commands run between waves.
+"""
+
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from raft.types import GroupId
+from shardctrler.types import ShardId
+from shardkv.client.txn.coordinator import (
+    FINISH_SECONDS,
+    AllocatedId,
+    FinishAll,
+    Forgettable,
+    Step,
+)
+from shardkv.client.txn.snapshots import WaitingCoordinator
+from shardkv.client.txn.transaction import ShardPart, Tally, TransactionPending, Write
+from shardkv.client.txn.transactions import Transactions
+from shardkv.errors import ShardKVError, TransactionCount, TransactionTooLong, Unavailable
+from shardkv.limits import MIB, TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
+from shardkv.protocol.commands import BatchWrite, Check, Part, TransactionId
+from shardkv.protocol.kv import KV_6
+from shardkv.transactions import Done
+
+PIECE_OPERATIONS: Final = TRANSACTION_OPERATIONS_MAX
+"""The number of checks and writes at which a piece is full."""
+WAVE_OPERATIONS: Final = 2048
+WAVE_BYTES: Final = 1 * MIB
+"""Limits on the checks and writes of one wave. A wave always has at least one piece."""
+_ONE_KEY: Final = "for one key"
+
+
+def _length(operation: Check | Write) -> int:
+    """Return the number of bytes that a check or write counts toward the limits."""
+    if isinstance(operation, BatchWrite):
+        return len(operation.key) + len(operation.value)
+    if isinstance(operation, Check) and isinstance(operation.operand, bytes):
+        return len(operation.key) + len(operation.operand)
+    return len(operation.key)
+
+
+def _weight(part: Part) -> tuple[int, int]:
+    """Return the number of a part's checks and writes, and their total length."""
+    length = sum([_length(check) for check in part.checks])
+    length += sum([_length(write) for write in part.writes])
+    return len(part.checks) + len(part.writes), length
+
+
+def cut(share: ShardPart) -> list[ShardPart]:
+    """Cut one shard's checks and writes into pieces that each fit in a command (W6).
+
+    Raises:
+        TransactionCount, TransactionTooLong: The operations on one key do not fit in a command.
+    """
+    shard, checks, writes = share.part
+    count, length = _weight(share.part)
+    if count <= PIECE_OPERATIONS and length <= TRANSACTION_BYTES_MAX:
+        return [share]
+    weights: dict[bytes, tuple[int, int]] = {}
+    operations: list[Check | Write] = [*checks, *writes]
+    for operation in operations:
+        count, length = weights.get(operation.key, (0, 0))
+        weights[operation.key] = count + 1, length + _length(operation)
+    for count, length in weights.values():
+        if count > TRANSACTION_OPERATIONS_MAX:
+            raise TransactionCount(count, scope=_ONE_KEY)
+        if length > TRANSACTION_BYTES_MAX:
+            raise TransactionTooLong(length, scope=_ONE_KEY)
+    keys = list(weights)
+    runs = _runs(weights.values(), PIECE_OPERATIONS, TRANSACTION_BYTES_MAX)
+    piece_of = {key: at for at, (start, end) in enumerate(runs) for key in keys[start:end]}
+    checked: list[list[int]] = [[] for _ in runs]
+    written: list[list[int]] = [[] for _ in runs]
+    for at, check in enumerate(checks):
+        checked[piece_of[check.key]].append(at)
+    for at, write in enumerate(writes):
+        written[piece_of[write.key]].append(at)
+    return [
+        ShardPart(
+            Part(shard, tuple([checks[at] for at in some]), tuple([writes[at] for at in more])),
+            tuple([share.checks[at] for at in some]),
+            tuple([share.writes[at] for at in more]),
+        )
+        for some, more in zip(checked, written, strict=True)
+    ]
+
+
+def _runs(
+    weights: Iterable[tuple[int, int]], count_max: int, length_max: int
+) -> list[tuple[int, int]]:
+    """Divide items into consecutive runs within the limits, and return each run's index range."""
+    runs: list[tuple[int, int]] = []
+    start = end = run_count = run_length = 0
+    for count, length in weights:
+        if end > start and (run_count + count > count_max or run_length + length > length_max):
+            runs.append((start, end))
+            start, run_count, run_length = end, 0, 0
+        end, run_count, run_length = end + 1, run_count + count, run_length + length
+    return [*runs, (start, end)]
+
+
+class LargeCoordinator(WaitingCoordinator):
+    """Drives a large transaction. This class performs no I/O.
+
+    It waits briefly for a locked key, because an abort would discard all the earlier waves.
+
+    Args:
+        pieces: The pieces. The shard of the first one is the home shard.
+        writes: All writes, in the caller's order.
+        more: Further arguments for `Coordinator`.
+    """
+
+    def __init__(self, pieces: Sequence[ShardPart], writes: Sequence[Write], **more: Any) -> None:
+        super().__init__(pieces, writes, **more)
+        self._in_pieces = True
+        self._weights = [_weight(piece.part) for piece in pieces]
+
+    def _prepare(
+        self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
+    ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
+        for start, end in _runs(self._weights, WAVE_OPERATIONS, WAVE_BYTES):  # W8
+            is_ready, error = yield from self._prepare_waiting(number, away[start:end], tally)
+            if not is_ready:  # W7
+                return False, error
+        return True, None
+
+    def _announce(
+        self, transaction: TransactionId, away: Sequence[ShardPart], *, done: bool
+    ) -> "Generator[Step, Any, None]":
+        # A `Finish` applies one piece at a time, so a shard weighs as much as its largest piece.
+        largest: dict[ShardId, tuple[int, int]] = {}
+        for piece, (count, length) in zip(away, self._weights, strict=True):
+            before = largest.get(piece.part.shard, (0, 0))
+            largest[piece.part.shard] = max(count, before[0]), max(length, before[1])
+        shards, all_heard = tuple(largest), True
+        for start, end in _runs(largest.values(), WAVE_OPERATIONS, WAVE_BYTES):  # W8
+            heard = yield FinishAll(transaction, shards[start:end], done, FINISH_SECONDS)
+            all_heard = all_heard and heard
+        if all_heard and done:  # W5
+            yield Forgettable(transaction)
+
+    def _too_early(self, why: str, groups: Mapping[ShardId, GroupId]) -> ShardKVError | None:
+        """Return the error that this transaction got before feature level 6, and the remedy."""
+        count = sum([weight[0] for weight in self._weights])
+        length = sum([weight[1] for weight in self._weights])
+        scope = f"until every node is upgraded ({why})"
+        if count > TRANSACTION_OPERATIONS_MAX:
+            return TransactionCount(count, scope=scope)
+        return TransactionTooLong(length, scope=scope)
+
+
+class LargeTransactions(Transactions):
+    """The engine for large transactions. Its links are separate, so small ones never wait."""
+
+    _method = KV_6
+
+    async def transact(self, pending: TransactionPending, timeout: object) -> Done:
+        if self._tracer is not None and pending not in self._contexts:
+            with self._tracer.span(pending, self._contexts):
+                return await self.transact(pending, timeout)
+        seconds = self.seconds(timeout)
+        deadline = self._loop.time() + seconds
+        pending.shard = pending.place(await self.routing(seconds))
+        if self._closed:
+            raise Unavailable("the client was closed: nothing was done")
+        coordinator = LargeCoordinator(
+            [piece for share in pending.shares for piece in cut(share)],
+            pending.writes,
+            clock=self._loop.time,
+            deadline=deadline,
+            rng=self._rng,
+        )
+        return await self._coordination().transact(coordinator, pending.marks, pending.size)
