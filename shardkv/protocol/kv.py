@@ -61,7 +61,7 @@ from shardkv.protocol.commands import (
     Prolong,
 )
 from shardkv.protocol.fields import GID_MAX, T, array, integer, key_of, octets, text
-from shardkv.protocol.transaction_codec import commit_format
+from shardkv.protocol.transaction_codec import LARGE_FORMAT, commit_format
 from shardkv.protocol.ttl_codec import FORMAT as LIFE_FORMAT
 from shardkv.protocol.ttl_codec import oldest_format, timed_shards
 from shardkv.types import Answer, Code, Row, Version
@@ -82,6 +82,8 @@ KV_3: Final = "kv.3"
 """Like `KV_2`, but also for format 3. The group reaches feature level 3 before executing any."""
 KV_4: Final = "kv.4"
 """Like `KV_3`, but also for format 4."""
+KV_6: Final = "kv.6"
+"""Like `KV_4`, but also for the large transactions of format 6."""
 
 FORMAT: Final = 1
 OPERATION_OVERHEAD_BYTES: Final = 64
@@ -359,7 +361,7 @@ def _transaction(row: object, method: str) -> Operation:
     if type(row) is list and method != KV_2:
         if len(row) == 2 and row[1] is True:
             return GetTtl(key_of(row[0]))
-        if method == KV_4 and len(row) == 3 and row[1] is row[2] is True:
+        if method != KV_3 and len(row) == 3 and row[1] is row[2] is True:
             return _new(GetWithTtl, (key_of(row[0]), True, True))
     if type(row) is not bytes:
         raise BadFrame("a transaction operation must be an encoded command")
@@ -369,10 +371,10 @@ def _transaction(row: object, method: str) -> Operation:
     if isinstance(command, _OF_TRANSACTIONS):
         if method == KV_2 and not (isinstance(command, Commit) and commit_format(command) == 2):
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_3}")
-        is_newer = isinstance(command, Commit | Prepare | Prolong) and (
-            oldest_format(command) > LIFE_FORMAT
-        )
-        if method == KV_3 and is_newer:
+        needed = oldest_format(command) if isinstance(command, Commit | Prepare | Prolong) else 0
+        if needed == LARGE_FORMAT and method != KV_6:
+            raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_6}")
+        if needed > LIFE_FORMAT and method == KV_3:
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_4}")
         return Proposal(row, command)
     raise BadFrame(f"{type(command).__name__} is not a transaction command")
@@ -404,7 +406,7 @@ def _wire_result(result: Result) -> tuple[object, ...]:
     return (result,)
 
 
-_TIMED: Final = (KV_3, KV_4)
+_TIMED: Final = (KV_3, KV_4, KV_6)
 _ASKED: Final = (Mutation, Batch, OpenSession, HintedWrite, DeleteRange)
 _OF_TRANSACTIONS: Final = (*get_args(commands.Transaction), Prolong)
 _STATUSES: Final = tuple(Status)

@@ -20,6 +20,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from shardkv.client.clerk import for_each_key
 from shardkv.errors import (
     InvalidArgument,
     NotAllowed,
@@ -31,7 +32,7 @@ from shardkv.errors import (
     WrongLogin,
 )
 from shardkv.file_errors import IsAFile
-from shardkv.limits import KIB, MIB, TRANSACTION_OPERATIONS_MAX
+from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
 from shardkv.node.auth.node_tls import has_certificate
 from shardkv.redis import fast_path
 from shardkv.redis.commands.blocking import KINDS, may_wait
@@ -821,8 +822,8 @@ class Connection(asyncio.Protocol):
         first = calls[0]
         deletes = len(calls) == 1 and first.name in ("del", "unlink") and len(first.args) > 1
         try:
-            if deletes and len(first.args) > TRANSACTION_OPERATIONS_MAX:
-                return [await self._delete_in_chunks(first, TRANSACTION_OPERATIONS_MAX)]
+            if deletes and len(first.args) > LARGE_TRANSACTION_OPERATIONS_MAX:
+                return [await self._delete_in_chunks(first, LARGE_TRANSACTION_OPERATIONS_MAX)]
             replies = await self.account.runner.run(calls)
         except (ErrorReply, InvalidArgument, NotAllowed) as error:  # Nothing was applied.
             if len(calls) > 1:
@@ -893,14 +894,13 @@ class Connection(asyncio.Protocol):
 
     async def _watch(self, names: Sequence[bytes]) -> Sequence[Reply]:
         new = [name for name in names if name not in self._transaction.watched]
-        try:
-            lives = await asyncio.gather(*[self.account.kv.life(name) for name in new])
-        except ShardKVError:
+        lives, failure = await for_each_key(self.account.kv.life, new)
+        if failure is not None:
             # The client has pipelined more commands, since WATCH never fails in Redis.
             if self._requests or self._unparsed:
                 self._transaction.fail_watch()
-            raise
-        self._transaction.watch({name: life.version for name, life in zip(new, lives, strict=True)})
+            raise failure
+        self._transaction.watch({name: life.version for name, life in lives.items()})
         return [OK]
 
     async def _execute_transaction(

@@ -10,7 +10,7 @@ from shardkv.limits import KIB, MIB
 
 WORDS_MAX: Final = 131_072
 LINE_BYTES_MAX: Final = 64 * KIB
-REQUEST_BYTES_MAX: Final = 8 * MIB
+REQUEST_BYTES_MAX: Final = 16 * MIB
 UNAUTHENTICATED_WORDS_MAX: Final = 10
 UNAUTHENTICATED_BYTES_MAX: Final = 16 * KIB
 """Maximum argument size for a client that must authenticate and has not done so yet."""

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from labrpc.sim.chance import Chance
-from labrpc.sim.loop import run
+from labrpc.sim.loop import Unhandled, run
 from raft.ports import Rows
 from shardkv.client.txn import large, transaction
 from shardkv.errors import CheckFailed, TransactionCount, TransactionTooLong, VersionMismatch
@@ -19,7 +19,6 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add, Version
 from shardkv.types import DONE, LOCKED, Answer, Append, Put
 from simulator.cluster import SimCluster
-from simulator.observer import InvariantBroken
 from tests.simulation.test_range_delete import disrupt
 from tests.simulation.test_transactions import transferred, unlocked
 from tests.support.older_nodes import run_as_older
@@ -132,7 +131,7 @@ def test_a_shard_that_reports_ok_with_pieces_left_is_caught(
         return DONE if answer == LOCKED else answer
 
     monkeypatch.setattr(StoreMachine, "_finish", broken)
-    with pytest.raises(InvariantBroken, match="X5"):
+    with pytest.raises(Unhandled, match="X5"):
         abandoned_at("commit")
 
 
