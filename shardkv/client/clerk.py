@@ -1600,7 +1600,8 @@ class Clerk:
         Gateways use this to run many requests without a task for each. The future must not be
         cancelled.
         """
-        return self._fine_ttl_client().submit_get_with_ttl(key_of(key))
+        client = self._fine_ttl or self._fine_ttl_client()  # `ask` checks that it is open.
+        return client.submit_get_with_ttl(key_of(key))
 
     def asked_life(self, key: bytes) -> "asyncio.Future[TtlResult]":
         """Start a `life` request and return its future, as `asked` does."""
@@ -1609,6 +1610,7 @@ class Clerk:
     def asked_put(self, key: bytes, value: bytes) -> "asyncio.Future[Version]":
         """Start a `put` and return its future, as `asked` does."""
         pending = write(self._loop.create_future(), _PUT, key, value, None, None, None)
+        pending.gathers = True
         return self._operations.ask(pending, None)
 
     async def put_newly(
