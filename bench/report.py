@@ -46,7 +46,8 @@ their data in `TMPDIR`, which must be on a real disk for fsync to count.
 
 To repeat another section, run the command shown at its end with `.venv/bin/python`, and then
 `python -m bench.report`. Transactions, locks and watches include etcd if Debian's `golang-go` and
-`golang-etcd-server-dev` are installed. The gateway benchmark needs `redis-server`.
+`golang-etcd-server-dev` are installed. The gateway benchmark needs `redis-server`, and regenerates
+this page by itself.
 """
 
 Results: TypeAlias = Mapping[str, Found]

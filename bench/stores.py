@@ -370,9 +370,9 @@ def require_programs(packages: Mapping[str, str]) -> None:
         )
 
 
-def run(command: Sequence[str]) -> str:
+def run(command: Sequence[str], stdin: str | None = None) -> str:
     """Run a command and return its output; raise `BenchmarkError` if it fails."""
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
     if done.returncode:
         raise BenchmarkError(f"`{' '.join(command)}` failed:\n{done.stdout}{done.stderr}")
     return done.stdout

@@ -12,6 +12,7 @@ WITH_ETCD: Final = (
     "shardkv is driven by its asyncio client, and etcd by its Go client at the leader, in "
     "alternating rounds."
 )
+GATEWAY_PEERS: Final = ("asyncio", "blocking", "redis")
 LABELS: Final = {
     transaction_bench.PUT: "shardkv, plain put",
     transaction_bench.ONE_GROUP: "shardkv, within one group",
@@ -135,25 +136,34 @@ def files(found: Found) -> Section:
 def gateway(found: Found) -> Section:
     yield "## Through the Redis gateway\n"
     yield (
-        "The table shows the CPU time of one command through [`shardkv redis`](redis.md), with 50 "
-        "connections and 256-byte values. The ratios compare the gateway and three nodes with the "
-        "asyncio client and three nodes, and with one redis-server that uses `appendfsync always`. "
-        "Lower is better.\n"
+        "The tables show the CPU time of one call, with 32 connections to "
+        "[`shardkv redis`](redis.md) and 256-byte values. A total includes the three nodes and, in "
+        "parentheses, the gateway or our own client. It excludes redis-benchmark, which drives the "
+        "gateway and Redis, so your Redis client's CPU time comes on top. *Asyncio* is one client "
+        "with as many calls in flight as the gateway has. It is the cheapest way to call shardkv, "
+        "because it needs no system call per operation. *Blocking* is 32 processes with one client "
+        "each, which cannot pipeline. *Redis* is one redis-server with `appendfsync always` and no "
+        "replicas.\n"
     )
-    lines = []
+    costs, ratios = [], []
     for row in found["rows"]:
-        sums = [{way: sum(us.values()) for way, us in one.items()} for one in row["rounds"]]
-        own = median(one["gateway"]["own"] for one in row["rounds"])
-        lines.append(
-            (
-                row["kind"].upper(), row["depth"], f"{own:.0f}",
-                f"{median(one['gateway'] for one in sums):.0f}",
-                spread([one["gateway"] / one["client"] for one in sums]),
-                spread([one["gateway"] / one["redis"] for one in sums]),
-            )
-        )  # fmt: skip
-    yield table(
-        ("Command", "Pipeline depth", "Gateway µs", "Gateway and nodes µs",
-         "Ratio to asyncio client", "Ratio to Redis"),
-        lines,
-    )  # fmt: skip
+        label, rounds = (row["kind"].upper(), row["depth"]), row["rounds"]
+        totals = {way: [sum(one[way].values()) for one in rounds] for way in rounds[0]}
+        cells = {
+            way: f"{median(each):.0f} ({median(one[way]['own'] for one in rounds):.0f})"
+            for way, each in totals.items()
+        }
+        cells["redis"] = f"{median(totals['redis']):.1f}"
+        shares = {
+            way: spread([a / b for a, b in zip(totals["gateway"], each, strict=True)])
+            for way, each in totals.items()
+        }
+        costs.append((*label, *[cells.get(way, "") for way in ("gateway", *GATEWAY_PEERS)]))
+        ratios.append((*label, *[shares.get(way, "") for way in GATEWAY_PEERS]))
+    head = ("Command", "Pipeline depth")
+    yield table((*head, "Gateway µs", "Asyncio µs", "Blocking µs", "Redis µs"), costs)
+    yield (
+        "Each ratio divides the gateway's total by another total of the same round, so lower is "
+        "better. The table gives the median, with the minimum and maximum in brackets.\n"
+    )
+    yield table((*head, "Ratio to asyncio", "Ratio to blocking", "Ratio to Redis"), ratios)

@@ -12,7 +12,7 @@ from bench.builds import BenchmarkError
 from bench.clients import OPERATIONS, ROWS
 from bench.failover import outage_seconds
 from bench.measuring import CpuWatch, quantile, save
-from bench.pages import headline
+from bench.pages import features, headline
 
 
 def rounds(*rates: float, **changes: Any) -> list[dict[str, Any]]:
@@ -52,6 +52,25 @@ def test_the_ratio_is_the_median_of_the_ratios_within_rounds() -> None:
     ) in text
     assert "Warning" not in text
     assert "may have limited" not in text
+
+
+def test_the_gateway_is_compared_with_each_client_including_the_nodes() -> None:
+    pipelined = {
+        "gateway": {"own": 30.0, "n1": 30.0},
+        "asyncio": {"own": 10.0, "n1": 20.0},
+        "redis": {"own": 5.0},
+    }
+    plain = {**pipelined, "blocking": {"own": 40.0, "n1": 80.0}}
+    rows = [
+        {"kind": "get", "depth": 1, "rounds": [plain]},
+        {"kind": "get", "depth": 16, "rounds": [pipelined]},
+    ]
+
+    text = "\n".join(features.gateway({"rows": rows}))
+
+    assert "| GET | 1 | 60 (30) | 30 (10) | 120 (40) | 5.0 |" in text
+    assert "| GET | 1 | 2.00 [2.00, 2.00] | 0.50 [0.50, 0.50] | 12.00 [12.00, 12.00] |" in text
+    assert "| GET | 16 | 60 (30) | 30 (10) |  | 5.0 |" in text
 
 
 def test_the_readme_table_also_shows_a_loss() -> None:
