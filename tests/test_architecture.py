@@ -94,6 +94,7 @@ EDGE: Final = (
     "shardkv/http/server.py",
     "shardkv/redis/gateway.py",
     "shardkv/redis/script_lookahead.py",
+    "shardkv/redis/script_process.py",
     "shardkv/node/embedded.py",
     "shardkv/node/open_files.py",
     "simulator/cli.py",

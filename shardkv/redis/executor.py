@@ -31,7 +31,6 @@ from shardkv.redis import segment_gc
 from shardkv.redis.commands.blocking import WouldBlock
 from shardkv.redis.commands.table import Call
 from shardkv.redis.contention_backoff import ContentionBackoff
-from shardkv.redis.data.list_segments import is_piece
 from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of, prefix_of
 from shardkv.redis.data.replies import REPLY_BYTES_MAX, ErrorReply, Reply, estimate_size
 from shardkv.redis.data.rows import (
@@ -40,16 +39,19 @@ from shardkv.redis.data.rows import (
     UNREAD,
     BlockingAttempt,
     ReadRow,
-    RowNotLoaded,
     Rows,
     RunResult,
+    SegmentMissing,
     store_key,
 )
-from shardkv.redis.script_rows import ScriptRows
+from shardkv.redis.data.segments import is_segment_key, parse_segment_key
+from shardkv.redis.data.values import Segment
+from shardkv.redis.script_rows import ScriptRows, version_checks
 from shardkv.redis.scripts import SCRIPTS, Scripts
+from shardkv.redis.segment_staging import stage
 from shardkv.redis.value_cache import FRESH_SECONDS, ValueCache
-from shardkv.transactions import Done, Version, Written
-from shardkv.types import KEEP, Append, Delete, Put
+from shardkv.transactions import Version, Written
+from shardkv.types import KEEP, Append, Delete
 
 log = logging.getLogger("shardkv.redis")
 READ_AT_ONCE: Final = 128
@@ -68,7 +70,7 @@ AGAIN_SECONDS_MAX: Final = 0.05
 KNOCK_SECONDS: Final = 1.0
 """After losing every conflict for this long, a gateway forces the winner to lose one."""
 DROPPED_MAX: Final = 64
-"""Maximum number of dropped list segments that a commit deletes. The rest are deleted later."""
+"""Maximum number of dropped segments that a commit deletes. The rest are deleted later."""
 _ENDS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")
 
 
@@ -133,7 +135,6 @@ class CommandExecutor:
                 seen.update(unsure)
                 await self._read(keys_to_read(calls, seen), seen, trials)
                 self._count_audiences(calls, seen)
-                refusal: ErrorReply | None = None
                 if any(call.name in SCRIPTS for call in calls):
                     started = self._time()
                     ran, refusal = await self._run_scripts(calls, seen, watched)
@@ -141,7 +142,7 @@ class CommandExecutor:
                         trials.extend(self._time() - started)
                     has_run = True
                 else:
-                    ran = self._ran(calls, seen, watched)
+                    ran, refusal = self._ran(calls, seen, watched)
                 if ran.missing:
                     await self._read(ran.missing, seen, trials)
                     continue
@@ -160,12 +161,12 @@ class CommandExecutor:
                         self.remembered.keep_all(rows.read, rows.now)
                     return answers
                 begun = self._time()
-                done, lost = await self._committed(checks, writes, trials)
-                if done is not None:
+                versions, lost = await self._committed(checks, writes, trials)
+                if versions is not None:
                     if refusal is not None:
                         raise refusal
                     if rows is not None:
-                        self.remembered.keep_all(rows.left(writes, done.versions), rows.now)
+                        self.remembered.keep_all(rows.left(writes, versions), rows.now)
                     self._collect_segments(writes, later)
                     names = _contended((), writes)
                     self.pace.won(names, begun)
@@ -173,7 +174,9 @@ class CommandExecutor:
                     return answers
                 if watched and lost in watched:
                     return None
-                seen = {name: row for name, row in seen.items() if row.data and is_piece(name)}
+                seen = {
+                    name: row for name, row in seen.items() if row.data and is_segment_key(name)
+                }
                 unsure = {}
                 if lost and writes and self._time() - knocked > KNOCK_SECONDS:
                     await self._bump_version(lost, trials)
@@ -187,27 +190,27 @@ class CommandExecutor:
     def _collect_segments(self, writes: Sequence[Written], dropped: Sequence[bytes]) -> None:
         """Delete the segments that a commit left behind.
 
-        When a list has just been segmented, also garbage-collect the segments of earlier lists at
-        the same key.
+        A commit that writes a home leaves garbage whose keys it does not know. If the home is new,
+        the garbage is that of earlier collections at the same key.
         """
         if dropped:
             self._start_background_task(segment_gc.delete(self._kv, dropped))
         for write in writes:
-            name = _name(write.key)
-            if is_piece(name):
-                self.remembered.take(name)
-                if isinstance(write, Put) and write.if_version == 0:
-                    self._start_background_task(
-                        segment_gc.sweep(self._kv, name[: name.rindex(b"/") + 1])
-                    )
+            if (parsed := parse_segment_key(_name(write.key))) is None:
+                continue
+            home, number = parsed
+            if number is None:
+                prefix = home[: home.rindex(b"/") + 1] if write.if_version == 0 else home
+                self._start_background_task(segment_gc.sweep(self._kv, prefix))
+            elif isinstance(write, Delete):
+                self.remembered.take(_name(write.key))
 
     def _start_background_task(self, work: Coroutine[Any, Any, None]) -> None:
         def end(task: "asyncio.Task[None]") -> None:
             self._background_tasks.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
                 log.warning(
-                    "failed to delete unused list segments; the next garbage collection will "
-                    "retry: %s",
+                    "failed to delete unused segments; the next garbage collection will retry: %s",
                     error,
                 )
 
@@ -285,7 +288,7 @@ class CommandExecutor:
         except ErrorReply as refusal:
             if is_batch:  # The commands are retried separately, so no client sees this error.
                 raise
-            checks = source.checks[:TRANSACTION_OPERATIONS_MAX]
+            checks = version_checks(seen)[:TRANSACTION_OPERATIONS_MAX]
             if not checks:
                 raise
             return RunResult([], is_whole=True, checks=checks), refusal
@@ -296,10 +299,14 @@ class CommandExecutor:
         calls: Sequence[Call],
         seen: Mapping[bytes, ReadRow],
         watched: Mapping[bytes, int] | None,
-    ) -> RunResult:
-        """Run commands that include no script on these rows."""
-        rows = Rows(seen, self._clock(), self.remembered.piece)
-        return rows.ran(execute_calls(calls, rows), watched or {})
+    ) -> tuple[RunResult, ErrorReply | None]:
+        """Run commands that include no script on these rows. See `_run_scripts` for the result."""
+        nonce = self._kv.rng.getrandbits(64)
+        rows = Rows(seen, self._clock(), self.remembered.segment, nonce=nonce)
+        try:
+            return rows.ran(execute_calls(calls, rows), watched or {}), None
+        except SegmentMissing as refusal:
+            return RunResult([], is_whole=True, checks=version_checks(seen)), refusal
 
     async def close(self) -> None:
         await cancel_and_wait(*self._background_tasks)
@@ -324,26 +331,31 @@ class CommandExecutor:
 
     async def _committed(
         self, checks: Sequence[Version], writes: Sequence[Written], trials: RetryPolicy
-    ) -> tuple[Done | None, bytes]:
+    ) -> tuple[Sequence[int] | None, bytes]:
         """Commit the writes if all versions are unchanged.
 
         Returns:
-            The commit's result, or None and the conflicting key. The key is empty if other
-            transactions are queued for these keys and must go first.
+            The new version of each write, or None and the conflicting key. The key is empty if
+            other transactions are queued for these keys and must go first.
         """
         kv = self._kv
         if not trials.turn and kv.turns.is_wanted(_contended(checks, writes)):
             return None, b""
-        stamped = [self._stamped(write) for write in writes]
+        staged = await stage(kv, writes, trials)
+        checks = [*checks, *staged.checks]
+        stamped = [self._stamped(write) for write in staged.writes]
         try:
             done = await kv.txn(checks, stamped, timeout=trials.left)
         except CheckFailed as lost:
             name = _name(checks[lost.check].key)
         except VersionMismatch as lost:
-            name = _name(writes[lost.operation or 0].key)
+            name = _name(stamped[lost.operation or 0].key)
         else:
             await self._await_messages(checks, stamped)
-            return done, b""
+            committed = iter(done.versions)
+            return [staged.versions.get(_name(w.key)) or next(committed) for w in writes], b""
+        if staged.versions:
+            self._start_background_task(segment_gc.delete(kv, list(staged.versions)))
         self.pace.lost(name)
         return None, name
 
@@ -390,8 +402,8 @@ class CommandExecutor:
             return self._audience_of(name)
         if name.startswith(LISTINGS):
             return await self.listed(name)
-        if is_piece(name) and (piece := self.remembered.piece(name)) is not None:
-            return piece
+        if is_segment_key(name):
+            return self.remembered.segment(name) or await self._segment(name, trials)
         known = self.remembered.take(name)
         if known is not None:
             life = await self._kv.life(name, timeout=trials.left)
@@ -403,6 +415,17 @@ class CommandExecutor:
             return A_FILE
         ends = None if row.remaining is None else self._clock() + row.remaining
         return ReadRow(row.value, row.version, ends)
+
+    async def _segment(self, name: bytes, trials: RetryPolicy) -> ReadRow:
+        """Read a segment, and decode it once for all the runs that will use it."""
+        try:
+            data, version = await self._kv.get_row(name, timeout=trials.left)
+        except IsAFile:
+            return A_FILE
+        row = ReadRow(data, version, None, Segment(data))
+        if data is not None:
+            self.remembered.keep(name, row, 0.0)
+        return row
 
 
 def expiry_from_ttl(left_ms: int | None, now: float) -> float | None:
@@ -423,6 +446,8 @@ def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
         was_whole = rows.is_whole
         try:
             answers.append(call.command.run(rows, call.args))
+        except SegmentMissing:
+            raise
         except ErrorReply as refused:
             answers.append(refused)
         except WouldBlock as wait:
@@ -432,16 +457,16 @@ def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
             answers.append(
                 wait.empty if call.look is BlockingAttempt.ONLY else wait.with_traceback(None)
             )
-        except RowNotLoaded:
-            break
-        except Exception:
-            if rows.missing:  # The exception is a consequence of the missing key.
-                break
-            log.exception("unexpected error in command %s", call.name)
-            raise ErrorReply("ERR internal error; no changes were made") from None
+        except Exception:  # Mostly `RowNotLoaded`, or a consequence of a missing key.
+            if not rows.missing:
+                log.exception("unexpected error in command %s", call.name)
+                raise ErrorReply("ERR internal error; no changes were made") from None
         if rows.missing:
-            break
-        if len(calls) > 1:  # A single reply is limited when it is encoded.
+            # The run is void, but the other commands go on so that their segments are read
+            # together with this one.
+            if not is_segment_key(next(reversed(rows.missing))):
+                break
+        elif len(calls) > 1:  # A single reply is limited when it is encoded.
             size += estimate_size(answers[-1], REPLY_BYTES_MAX - size)
             if size > REPLY_BYTES_MAX:
                 raise ErrorReply("ERR transaction too large: its replies are too long")
@@ -491,12 +516,14 @@ def _was_created(watched: Mapping[bytes, int], seen: Mapping[bytes, ReadRow]) ->
 def _contended(checks: Sequence[Version], writes: Sequence[Written]) -> list[bytes]:
     """Return the keys of a transaction on which other transactions can conflict."""
     names = [_name(each.key) for each in (*checks, *writes)]
-    return [name for name in names if not name.startswith(MESSAGES) and not is_piece(name)]
+    return [name for name in names if not name.startswith(MESSAGES) and not is_segment_key(name)]
 
 
 def _now_and_later(writes: Sequence[Written]) -> tuple[Sequence[Written], list[bytes]]:
     """Split writes into those for the commit and the segments to delete afterward."""
-    dropped = [_name(w.key) for w in writes if isinstance(w, Delete) and is_piece(_name(w.key))]
+    dropped = [
+        _name(w.key) for w in writes if isinstance(w, Delete) and is_segment_key(_name(w.key))
+    ]
     later = dropped[DROPPED_MAX:]
     if not later:
         return writes, later

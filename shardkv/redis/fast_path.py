@@ -16,10 +16,10 @@ from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.kv import RowWithTtl, TtlResult
 from shardkv.redis.commands.strings import checked_value, integer, parse_expiry
 from shardkv.redis.commands.table import Call
-from shardkv.redis.data.list_segments import is_long
 from shardkv.redis.data.replies import OK, Reply
 from shardkv.redis.data.rows import A_FILE, ReadRow, Rows, store_key
-from shardkv.redis.data.values import MARK
+from shardkv.redis.data.segments import MARK
+from shardkv.redis.data.values import is_segmented
 from shardkv.redis.executor import execute_calls, expiry_from_ttl, overwrites
 from shardkv.redis.value_cache import ValueCache
 from shardkv.transactions import Version
@@ -55,6 +55,9 @@ def begin(
     if len(keys) != 1 or not call.command.first:
         return None
     name = store_key(keys[0], call.db)
+    known = remembered.look(name)
+    if known is not None and is_segmented(known.row.data) and call.name not in TTL_COMMANDS:
+        return None  # Only the slow path reads segments and cleans them up.
     if call.command.flags == "readonly":
         if call.name in TTL_COMMANDS:
             life = kv.asked_life(name)
@@ -62,7 +65,7 @@ def begin(
                 life,
                 lambda row: _reply_from_read(call, name, b"" if row.version else None, row, clock),
             )
-        if remembered.look(name) is not None:
+        if known is not None:
             return PendingCall(
                 kv.asked_life(name),
                 lambda life: _reply_from_cache(call, name, life, clock, remembered),
@@ -71,8 +74,6 @@ def begin(
             kv.asked(name),
             lambda row: _reply_from_read(call, name, row.value, row, clock, remembered),
         )
-    if (known := remembered.look(name)) is not None and is_long(known.row.data):
-        return None  # Only the slow path cleans up a list's segments.
     if call.name == "set" and len(call.args) == 2:
         begun: PendingCall | None = PendingCall(
             kv.asked_put(name, checked_value(call.args[1])), _ok
@@ -140,7 +141,7 @@ def _reply_from_cache(
 def _run_on_row(
     call: Call, name: bytes, seen: ReadRow, now: float, remembered: ValueCache | None
 ) -> Reply:
-    rows = Rows({name: seen}, now, remembered.piece if remembered else lambda name: None)
+    rows = Rows({name: seen}, now, remembered.segment if remembered else lambda name: None)
     (answer,) = execute_calls((call,), rows) or (None,)
     if rows.missing or rows.is_whole:
         raise NeedsSlowPath

@@ -21,10 +21,10 @@ from shardkv.protocol.lists import Listed
 from shardkv.redis.commands.arguments import cursor_of
 from shardkv.redis.commands.strings import SYNTAX, integer
 from shardkv.redis.commands.table import check_arity
-from shardkv.redis.data.list_segments import is_piece
 from shardkv.redis.data.matching import matcher
 from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.data.rows import DATABASES, LISTINGS, ReadRow, store_key
+from shardkv.redis.data.segments import is_segment_key
 from shardkv.redis.data.values import type_of_data
 from shardkv.redis.segment_gc import sweep
 
@@ -63,7 +63,7 @@ class KeyspaceScanner:
         rows = list(listed.rows)
         go_on = rows[-1].key if rows and listed.token else b""
         if not db:
-            rows = [row for row in rows if not is_piece(row.key)]
+            rows = [row for row in rows if not is_segment_key(row.key)]
             for low, high in ((OTHERS, OTHERS_END), (HIDDEN, HIDDEN_END)):
                 if any(low <= row.key <= high for row in rows):
                     rows = [row for row in rows if not low <= row.key <= high]

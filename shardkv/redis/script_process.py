@@ -7,6 +7,7 @@ immutable segment.
 
 import os
 import resource
+import secrets
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -14,9 +15,9 @@ from typing import Final
 
 from shardkv.limits import MIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands import lua  # Import eagerly, so that startup fails if Lua is missing.
-from shardkv.redis.data.list_segments import is_piece
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow, Rows, RunResult
+from shardkv.redis.data.segments import is_segment_key
 from shardkv.redis.executor import execute_calls
 from shardkv.redis.script_frames import (
     HEAD,
@@ -69,7 +70,7 @@ class ScriptRun:
         self._cache = cache
         self._seen: dict[bytes, ReadRow] = {}
         self._add(given)
-        self._rows = Rows(self._seen, now, cache.piece, self._load)
+        self._rows = Rows(self._seen, now, cache.segment, self._load, secrets.randbits(64))
         self._lookahead = Lookahead()
         self._refusal: ErrorReply | None = None
 
@@ -95,7 +96,10 @@ class ScriptRun:
 
     def _load(self, names: Sequence[bytes]) -> None:
         used, limit = self._rows.used, TRANSACTION_OPERATIONS_MAX
-        if len(used) >= limit and len({n for n in (*used, *names) if not is_piece(n)}) > limit:
+        if (
+            len(used) >= limit
+            and len({n for n in (*used, *names) if not is_segment_key(n)}) > limit
+        ):
             self._refusal = ErrorReply(f"ERR transaction too large: the limit is {limit} keys")
             return
         lookahead = self._lookahead
@@ -120,11 +124,7 @@ class ScriptRun:
         rows = self._rows
         unused = {name: row for name, row in self._seen.items() if name not in rows.used}
         self._cache.keep_all(unused, rows.now)
-        # If the commit fails, another writer may give new segments the same keys.
-        if any(isinstance(write.key, bytes) and is_piece(write.key) for write in ran.writes):
-            self._cache.keep_all(rows.read, rows.now)
-        else:
-            self._cache.keep_all(rows.left(ran.writes, [0] * len(ran.writes)), rows.now)
+        self._cache.keep_all(rows.left(ran.writes, [0] * len(ran.writes)), rows.now)
 
 
 if __name__ == "__main__":

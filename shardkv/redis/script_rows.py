@@ -3,18 +3,18 @@
 **Invariant.** Every row that the worker receives is in the read set, with the version at which it
 was read. The rows are read at different times, so a script may see a state that never existed. No
 outcome of such a run may reach the client. A result carries the version checks of the rows that the
-run used, and a run that ended without a result is checked against `ScriptRows.checks`.
+run used, and a run that ended without a result is checked against `version_checks`.
 """
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, TypeAlias
 
 from shardkv.errors import ShardKVError
 from shardkv.limits import MIB
-from shardkv.redis.data.list_segments import is_piece
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import LISTINGS, ReadRow, is_loaded
+from shardkv.redis.data.segments import is_segment_key
 from shardkv.redis.script_frames import RowRequest
 from shardkv.transactions import Version
 
@@ -85,14 +85,14 @@ class ScriptRows:
                 found.update(some)
         return found
 
-    @property
-    def checks(self) -> list[Version]:
-        """The version checks of all rows in the read set."""
-        return [
-            Version(name, row.version)
-            for name, row in self._seen.items()
-            if row.version is not None and not is_piece(name)
-        ]
+
+def version_checks(seen: Mapping[bytes, ReadRow]) -> list[Version]:
+    """Return the version checks of all rows in a read set."""
+    return [
+        Version(name, row.version)
+        for name, row in seen.items()
+        if row.version is not None and not is_segment_key(name)
+    ]
 
 
 def _size(rows: Iterable[tuple[bytes, ReadRow]]) -> int:

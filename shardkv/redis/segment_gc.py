@@ -1,26 +1,35 @@
-"""Garbage collection of list segments orphaned by expiry, overwrites or gateway crashes.
+"""Garbage collection of segments orphaned by deletion, expiry, trimming or gateway crashes.
 
-**Invariant: a segment that a list still needs is never deleted.** The collector lists the segments
-first and reads their list afterward. A listed segment was committed together with its list, so if
-the list no longer refers to it, it never will again. If the list is not at the key that its owner
-record (`home`) names, there are two cases. Either the list was just renamed, which gives the owner
-record a new version that the collector checks, or it is permanently gone.
+**Invariant: a segment that a collection needs, now or after a commit in flight, is never deleted.**
+For each home, the collector takes these steps in order:
 
-An import writes lists and segments one at a time. The hourly sweep therefore deletes only segments
+1. It lists the segments.
+2. It rewrites the home, which changes the home's version.
+3. It reads the head at the key that the home names, and finds the segments that it refers to.
+4. It deletes the other listed segments.
+
+A listed segment was either committed together with a head, or staged by a writer whose commit
+checks the home's version from before step 1 (`segment_staging.py`). That commit either precedes
+step 2 or fails. In both cases, if the head of step 3 does not refer to the segment, no later head
+will. If the key no longer holds the collection at all, it was either deleted or just renamed. A
+rename rewrites the home, so the collector first deletes the home on condition of its version.
+
+An import writes heads and segments one at a time. The hourly sweep therefore deletes only segments
 that it finds orphaned twice, minutes apart.
 """
 
 import asyncio
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotAllowed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
-from shardkv.redis.data.list_segments import parse_piece_name, piece_name
-from shardkv.redis.data.long_list import List
+from shardkv.redis.data.segments import decode_segment, parse_segment_key, segment_key
+from shardkv.redis.data.structures import Value
+from shardkv.redis.data.tree import Branch
 from shardkv.redis.data.values import CorruptValue, decode_value
 
 log = logging.getLogger("shardkv.redis")
@@ -29,6 +38,11 @@ SECOND_LOOK_SECONDS: Final = 600.0
 SWEEPER: Final = b"\0\xffsweeper"
 """The gateway that creates this key runs the sweep. The key expires when the next sweep is due."""
 DELETED_AT_ONCE: Final = 256
+ATTEMPTS: Final = 8
+"""How often the collector rereads a head whose branches are replaced while it reads them."""
+
+Branches = dict[int, list[int]]
+"""The children of each branch segment that has been read."""
 
 
 async def sweep_forever(kv: Clerk) -> None:
@@ -40,21 +54,21 @@ async def sweep_forever(kv: Clerk) -> None:
         await asyncio.sleep(kv.rng.uniform(0.5, 1) * SECOND_LOOK_SECONDS)
         try:
             await kv.put(SWEEPER, b"", if_version=0, ttl=SWEEP_SECONDS)
-            if suspects := set(await find_orphans(kv, b"{")):
+            if suspects := await find_orphans(kv, b"{"):
                 await asyncio.sleep(SECOND_LOOK_SECONDS)
-                await delete(
-                    kv, [name for name in await find_orphans(kv, b"{") if name in suspects]
-                )
+                for home, names in suspects.items():
+                    await _collect(kv, home, names)
         except (VersionMismatch, NotAllowed):  # Another gateway or user is responsible.
             continue
         except ShardKVError as error:
-            log.warning("garbage collection of list segments failed and will be retried: %s", error)
+            log.warning("garbage collection of segments failed and will be retried: %s", error)
 
 
 async def sweep(kv: Clerk, prefix: bytes) -> None:
     """Delete the orphaned segments under this prefix, if the user has permission."""
     with suppress(NotAllowed):
-        await delete(kv, await find_orphans(kv, prefix))
+        for home, names in (await find_orphans(kv, prefix)).items():
+            await _collect(kv, home, names)
 
 
 async def delete(kv: Clerk, names: Sequence[bytes]) -> None:
@@ -62,31 +76,68 @@ async def delete(kv: Clerk, names: Sequence[bytes]) -> None:
         await asyncio.gather(*[kv.delete(name) for name in names[at : at + DELETED_AT_ONCE]])
 
 
-async def find_orphans(kv: Clerk, prefix: bytes) -> list[bytes]:
-    """Return the segments and owner records under this prefix that belong to no list."""
-    homes: dict[bytes, list[int]] = {}
+async def find_orphans(kv: Clerk, prefix: bytes) -> dict[bytes, list[bytes]]:
+    """Return the segments and homes under this prefix that no head refers to, by home."""
+    listed: dict[bytes, list[bytes]] = {}
     async for row in kv.list(prefix):
-        if (found := parse_piece_name(row.key)) is not None:
-            home, number = found
-            homes.setdefault(home, []).extend(() if number is None else (number,))
-    names: list[bytes] = []
-    for home, numbers in homes.items():
-        with suppress(IsAFile):  # A file cannot be an owner record.
-            names += await _orphans_of(kv, home, numbers)
-    return names
+        if (found := parse_segment_key(row.key)) is not None:
+            listed.setdefault(found[0], []).append(row.key)
+    orphans = {}
+    for home, names in listed.items():
+        with suppress(IsAFile):  # A file cannot be a home.
+            if unused := await _unused(kv, home, await kv.get(home), names):
+                orphans[home] = unused
+    return orphans
 
 
-async def _orphans_of(kv: Clerk, home: bytes, numbers: Sequence[int]) -> list[bytes]:
-    said = await kv.get_living(home)
-    value = None
-    if said.value:
-        with suppress(IsAFile):
-            value = decode_value((await kv.get_living(said.value)).value or b"")
-    if isinstance(value, CorruptValue):  # A newer gateway may be able to decode it.
-        return []
-    if isinstance(value, List) and value.home == home:
-        needed = set(value.pieces)
-        return [piece_name(home, number) for number in numbers if number not in needed]
-    if (await kv.get_living(home)).version != said.version:
-        return []
-    return [*[piece_name(home, number) for number in numbers], home]
+async def _collect(kv: Clerk, home: bytes, suspects: Collection[bytes]) -> None:
+    """Take steps 2 to 4 for keys that were listed earlier."""
+    with suppress(IsAFile, VersionMismatch):  # The next sweep looks again.
+        owner, version = await kv.get_row(home)
+        if owner is not None:
+            version = await kv.put(home, owner, if_version=version)
+        unused = await _unused(kv, home, owner, [home, *suspects])
+        if home in unused:
+            await kv.delete(home, if_version=version)
+        await delete(kv, [name for name in unused if name != home])
+
+
+async def _unused(
+    kv: Clerk, home: bytes, owner: bytes | None, names: Collection[bytes]
+) -> list[bytes]:
+    """Return those of a home's keys that the value at `owner` certainly does not refer to."""
+    branches: Branches = {}
+    for _ in range(ATTEMPTS):
+        value = None
+        if owner:
+            with suppress(IsAFile):
+                value = decode_value(await kv.get(owner) or b"")
+        if isinstance(value, CorruptValue):  # A newer gateway may be able to decode it.
+            return []
+        if not isinstance(value, Value) or value.home != home:
+            return list(names)
+        if (numbers := await _reachable(kv, value, branches)) is not None:
+            used = {home, *[segment_key(home, number) for number in numbers]}
+            return [name for name in names if name not in used]
+    return []
+
+
+async def _reachable(kv: Clerk, value: Value, branches: Branches) -> set[int] | None:
+    """Return the numbers of a value's segments, or None if a branch is missing."""
+    found: set[int] = set()
+    for tree in value.trees:
+        level = {child.number for child in tree.children if child.number is not None}
+        for _ in range(tree.root.height - 1):
+            found |= level
+            unread = sorted(level - branches.keys())
+            for at in range(0, len(unread), DELETED_AT_ONCE):
+                some = unread[at : at + DELETED_AT_ONCE]
+                rows = await kv.get_many([segment_key(value.home, number) for number in some])
+                for number, data in zip(some, rows.values(), strict=True):
+                    if isinstance(node := decode_segment(data), Branch):
+                        branches[number] = [c.number for c in node.children if c.number is not None]
+            if not level <= branches.keys():
+                return None
+            level = {child for number in level for child in branches[number]}
+        found |= level
+    return found

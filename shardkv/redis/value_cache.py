@@ -11,12 +11,16 @@ from typing import Final, NamedTuple
 
 from shardkv.limits import MIB
 from shardkv.redis.data.rows import ReadRow
+from shardkv.redis.data.tree import Leaf
+from shardkv.redis.data.values import Segment
 
 CACHE_BYTES_MAX: Final = 64 * MIB
 OBJECT_BYTES: Final = 500
 """Estimated fixed memory overhead of a cached value."""
 WEIGHT: Final = 4
 """Estimated bytes of memory per stored byte of a cached value."""
+ITEM_BYTES: Final = 100
+"""Estimated memory overhead of an item in a cached leaf."""
 FRESH_SECONDS: Final = 0.1
 """How long a cached expiry time is trusted without querying the leader again.
 
@@ -52,8 +56,8 @@ class ValueCache:
             self._known.move_to_end(name)
         return known
 
-    def piece(self, name: bytes) -> ReadRow | None:
-        """Return a cached list segment. Segments are immutable, so they need no validation."""
+    def segment(self, name: bytes) -> ReadRow | None:
+        """Return a cached segment. Segments are immutable, so they need no validation."""
         known = self.look(name)
         return None if known is None else known.row
 
@@ -81,4 +85,7 @@ class ValueCache:
 
 
 def _weight(known: CacheEntry) -> int:
-    return OBJECT_BYTES + WEIGHT * len(known.row.data or b"")
+    size, value = len(known.row.data or b""), known.row.value
+    if isinstance(value, Segment) and isinstance(value.node, Leaf):
+        return OBJECT_BYTES + 2 * size + ITEM_BYTES * len(value.node)
+    return OBJECT_BYTES + WEIGHT * size

@@ -66,13 +66,15 @@ from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, decode_answer, encode
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
 from shardkv.protocol.range_delete_codec import StepResult, decode_step, encode_step
-from shardkv.redis.data import list_segments
 from shardkv.redis.data import pubsub_messages as published
-from shardkv.redis.data.values import MARK, decode_value, pack_effects
+from shardkv.redis.data import segments
+from shardkv.redis.data.segments import MARK
+from shardkv.redis.data.values import decode_value, pack_effects
 from shardkv.statemachine import rows, two_phase_commit
 from shardkv.statemachine.key_history import KeyHistory
 from shardkv.statemachine.phases import Phase
 from shardkv.types import Answer, Code, CopyId, Row, SessionId, Version
+from tests.formats import redis_samples
 from tests.support.memory_rows import MemoryRows
 
 Sample = tuple[bytes, Callable[[bytes], Any], Any]
@@ -91,17 +93,6 @@ EFFECTS: dict[str, tuple[list[Any], list[Any]]] = {
             ("LPOP", 1), ("RPOP", 2),
         ],
         [("RPUSH", b"a", b"B", b"x", b"c")],
-    ),
-    "long list": (
-        [
-            ("LHOME", b"{q}/list/00000000000000ff", b"q", 2), ("RPUSH", b"a"),
-            ("RPIECES", 1, 2, 5, 0, 0, 4), ("RPUSH", b"x", b"y", b"z"), ("LCUT", 8, 2, 2),
-            ("LPOP", 2),
-        ],
-        [
-            ("LHOME", b"{q}/list/00000000000000ff", b"q", 3),
-            ("RPIECES", 1, 3, 5, 0, 0, 4, 2, 0, 2), ("RPUSH", b"z"),
-        ],
     ),
     "stream": (
         [
@@ -132,6 +123,13 @@ KEPT_WRITES = {
     "a sibling": KeyHints(head=Hint(b"tea", BASE), sibling=bytes(range(8))),
 }
 NO_LONGER_WRITTEN: dict[str, tuple[Callable[[bytes], Any], Any]] = {
+    "value of the Redis protocol: long list": (
+        lambda raw: [
+            (child.number, child.summary or child.node.values)
+            for child in decode_value(raw).trees[0].children
+        ],
+        [(1, (3, 5, 0)), (0, (0, 4, 2)), (2, (0, 2, 6)), (None, [b"z"])],
+    ),
     "disk: kept write, a put": (
         hinted_rows.decoded,
         KeyHints(head=Hint(b"tea", BASE, is_plain=True), since_ms=1_800_000_000_000),
@@ -589,14 +587,15 @@ def _on_disk() -> dict[str, Sample]:
         **{
             f"value of the Redis protocol: {kind}": (
                 MARK + pack_effects(effects),
-                lambda raw: [*decode_value(raw).anew()],
+                lambda raw: [*decode_value(raw).as_effects()],
                 EFFECTS[kind][1],
             )
             for kind, (effects, _) in EFFECTS.items()
         },
+        **redis_samples.samples(),
         "name of a piece of a long list": (
-            list_segments.piece_name(list_segments.homes_of(b"q") + b"00000000000000ff", 7),
-            list_segments.parse_piece_name,
+            segments.segment_key(segments.homes_of(b"q") + b"00000000000000ff", 7),
+            segments.parse_segment_key,
             (b"{q}/list/00000000000000ff", 7),
         ),
         "key of a published message": (

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.redis.data.values import MARK, pack_effects
+from shardkv.redis.data.segments import MARK
+from shardkv.redis.data.values import pack_effects
 from tests.support.processes import PROGRAM, Cluster, environment, running
 from tests.support.seeds import some
 from tests.support.terminal import Terminal

@@ -49,8 +49,8 @@ _ROWS = (
         "errors", 'f"OUTCOMEUNKNOWN ', 'f"TRYAGAIN ',
     ),
     (
-        "Q09", "list segments are deleted before the commit that drops them",
-        "list_segments.py::test_a_queue_is_whole_wherever_its_gateway_dies",
+        "Q09", "segments are deleted before the commit that drops them",
+        "segments.py::test_a_queue_is_whole_wherever_its_gateway_dies",
         "executor", "begun = self._time()",
         "await segment_gc.delete(self._kv, later); begun = self._time()",
     ),

@@ -3,29 +3,74 @@
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
+
 from shardkv.redis.commands.table import Call, call
-from shardkv.redis.data.list_segments import is_piece
+from shardkv.redis.data import tree, tree_flush, values
 from shardkv.redis.data.pubsub_messages import MESSAGES
 from shardkv.redis.data.replies import encode
 from shardkv.redis.data.rows import ReadRow, Rows
+from shardkv.redis.data.segments import (
+    decode_segment,
+    is_segment_key,
+    parse_segment_key,
+    segment_key,
+)
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.values import CorruptValue, decode_value
 from shardkv.redis.executor import execute_calls, keys_to_read
 from shardkv.types import Append, Delete, Put
 
 
+def use_tiny_segments(monkeypatch: pytest.MonkeyPatch, inline_bytes: int = 30) -> None:
+    """Shrink the trees' limits, so that a few dozen elements make a tree of several levels."""
+    monkeypatch.setattr(values, "INLINE_BYTES_MAX", inline_bytes)
+    monkeypatch.setattr(tree, "TOMBSTONES_MAX", 3)
+    monkeypatch.setattr(tree, "RESORT_ABOVE", 3)
+    for name, limit in {
+        "ROOT_BYTES": 40,
+        "ROOT_CHILDREN": 3,
+        "LEAF_BYTES": 200,
+        "LEAF_ITEMS": 5,
+        "BRANCH_CHILDREN": 5,
+        "BRANCH_PENDING_BYTES": 80,
+        "CHILD_PENDING_BYTES": 60,
+    }.items():
+        monkeypatch.setattr(tree_flush, name, limit)
+
+
+def needed(stored: dict[bytes, bytes]) -> set[bytes]:
+    """Return the homes and segments that the stored collections refer to. All must exist."""
+    names = set()
+    for name, data in stored.items():
+        value = None if is_segment_key(name) else decode_value(data)
+        if isinstance(value, Value) and value.home and value.owner == name:
+            assert stored[value.home] == name
+            names.add(value.home)
+            children = [child for each in value.trees for child in each.children]
+            while children:
+                if (number := children.pop().number) is not None:
+                    names.add(key := segment_key(value.home, number))
+                    children += getattr(decode_segment(stored[key]), "children", [])
+    return names
+
+
 class Keys:
-    """A store of one client, in which nothing ever ends. After each transaction it makes sure that
-    what is stored is what the commands left.
+    """A store for one client, in which nothing expires.
+
+    After each transaction, it checks that small values decode to what the commands left. Like a
+    gateway, it collects garbage only under the homes that the transaction wrote.
 
     Attributes:
-        stored: What lies in it.
-        written: Bytes of all values that were put or appended.
+        stored: The stored values, by key.
+        written: The total size of all values that were put or appended.
+        reads: The number of rows read.
+        rounds: The number of times that rows were read together.
     """
 
     def __init__(self, now: float = 1_700_000_000.0) -> None:
         self.stored: dict[bytes, bytes] = {}
-        self.written = 0
+        self.written = self.reads = self.rounds = 0
         self.now = now
 
     def ask(self, *words: bytes) -> Any:
@@ -39,39 +84,44 @@ class Keys:
         seen: dict[bytes, ReadRow] = {}
         wanted = keys_to_read(calls, {})
         while True:
+            self.rounds += 1
             for name in wanted:
+                self.reads += 1
                 data = self.stored.get(name)
                 seen[name] = ReadRow(data, 0 if data is None else 1, None)
-            rows = Rows(seen, self.now)
-            answers = execute_calls(calls, rows)
-            if not (wanted := rows.missing):
+            rows = Rows(seen, self.now, nonce=self.rounds)
+            ran = rows.ran(execute_calls(calls, rows), {})
+            if not (wanted := ran.missing):
                 break
-        for write in rows.commit({})[1]:
+        homes = []
+        for write in ran.writes:
             name = write.key
             assert isinstance(name, bytes)
-            if name.startswith(MESSAGES):
-                continue
+            if (parsed := parse_segment_key(name)) and parsed[1] is None:
+                homes.append(name)
             if isinstance(write, Delete):
                 self.stored.pop(name, None)
-                continue
-            assert isinstance(write, Put | Append) and isinstance(write.value, bytes)
-            old = self.stored.get(name, b"") if isinstance(write, Append) else b""
-            self.stored[name] = old + write.value
-            self.written += len(write.value)
-            if is_piece(name):
-                continue
-            left = rows.get(name)
-            assert left is not None and parts(left.value) == parts(
-                decode_value(self.stored[name])
-            ), calls
-        return answers
+            elif not name.startswith(MESSAGES):
+                assert isinstance(write, Put | Append) and isinstance(write.value, bytes)
+                old = self.stored.get(name, b"") if isinstance(write, Append) else b""
+                self.stored[name] = old + write.value
+                self.written += len(write.value)
+                if not parsed and not values.is_segmented(self.stored[name]):
+                    left = rows.get(name)
+                    assert left is not None
+                    assert parts(left.value) == parts(decode_value(self.stored[name])), calls
+        if homes:
+            for name in self.stored.keys() - needed(self.stored):
+                if name.startswith(tuple(homes)):
+                    del self.stored[name]
+        return ran.answers
 
 
 def parts(value: Any) -> list[Any]:
     """What makes a value, whatever was done to it."""
     if isinstance(value, CorruptValue):
         return [value.data]
-    return [*value.anew()] if isinstance(value, Value) else [value]
+    return [*value.as_effects()] if isinstance(value, Value) else [value]
 
 
 def read(answer: bytes) -> str:

@@ -1,19 +1,24 @@
 """Argument parsing and limits shared by several commands."""
 
 import math
-from collections.abc import Collection, Sequence
 from random import Random
-from typing import Final
+from typing import Final, TypeVar
 
 from shardkv.limits import INTEGER_MAX, MIB
 from shardkv.redis.commands.strings import SYNTAX, Args, integer
 from shardkv.redis.data.matching import matcher
+from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import ErrorReply
+
+V = TypeVar("V")
 
 NOT_A_FLOAT: Final = "ERR value is not a valid float"
 PICKED_MAX: Final = 100_000
 """Maximum number of random members in a reply that allows repetition."""
 PICKED_BYTES_MAX: Final = 16 * MIB
+SCANNED_MIN: Final = 100
+SCANNED_MAX: Final = 10_000
+"""Bounds on the `COUNT` hint of `HSCAN`, `SSCAN` and `ZSCAN`."""
 STEPS_MAX: Final = 2_000_000
 """Maximum number of members that a command may process across many, or repeated, keys.
 
@@ -29,7 +34,7 @@ __all__ = [
     "number",
     "number_of_keys",
     "random_members",
-    "scan_reply",
+    "scan_members",
     "span",
 ]
 
@@ -83,8 +88,8 @@ def number_of_keys(args: Args) -> tuple[Args, Args]:
     return args[1 : count + 1], args[count + 1 :]
 
 
-def random_members(rng: Random, members: Sequence[bytes], count: int | None) -> list[bytes]:
-    """Pick members at random.
+def random_members(rng: Random, members: Members[V], count: int | None) -> list[tuple[bytes, V]]:
+    """Pick members at random, and return them with their values.
 
     Args:
         count: None picks one member, and a positive count picks that many distinct members. A
@@ -95,40 +100,38 @@ def random_members(rng: Random, members: Sequence[bytes], count: int | None) -> 
     """
     if count is not None and count < -INTEGER_MAX // 2:
         raise ErrorReply("ERR value is out of range")
-    if not members:
+    positions = range(len(members))
+    if not positions:
         return []
-    if count is None:
-        return [rng.choice(members)]
-    if count >= 0:
-        return rng.sample(members, min(count, len(members)))
+    if count is None or count >= 0:
+        wanted = 1 if count is None else min(count, len(positions))
+        return members.at(rng.sample(positions, wanted))
     if count >= -PICKED_MAX:
-        picked = rng.choices(members, k=-count)
-        if sum(map(len, picked)) <= PICKED_BYTES_MAX:
+        picked = members.at(rng.choices(positions, k=-count))
+        if sum([len(member) for member, _ in picked]) <= PICKED_BYTES_MAX:
             return picked
     raise ErrorReply(f"ERR value is out of range: the reply for count {count} would be too long")
 
 
-def scan_reply(members: Collection[bytes], args: Args) -> list[bytes]:
-    """Return the matching members for `HSCAN`, `SSCAN` or `ZSCAN`.
-
-    All members are returned in one call, as Redis does for small values.
+def scan_members(members: Members[V], args: Args) -> tuple[bytes, list[tuple[bytes, V]]]:
+    """Return the next cursor and the matching members for `HSCAN`, `SSCAN` or `ZSCAN`.
 
     Args:
         args: The key, the cursor and the command's options.
     """
-    cursor_of(args[1])
-    words = args[2:]
+    cursor, words = cursor_of(args[1]), args[2:]
     if not members:
-        return []
+        return b"0", []
     if len(words) % 2:
         raise ErrorReply(SYNTAX)
-    pattern = b"*"
+    pattern, count = b"*", SCANNED_MIN
     for word, text in zip(words[::2], words[1::2], strict=True):
         if word.upper() == b"MATCH":
             pattern = text
-        elif word.upper() != b"COUNT" or integer(text) < 1:
+        elif word.upper() != b"COUNT" or (count := integer(text)) < 1:
             raise ErrorReply(SYNTAX)
-    if pattern == b"*":
-        return list(members)
-    matches = matcher(pattern).fullmatch
-    return [each for each in members if matches(each)]
+    cursor, found = members.scan(cursor, min(max(count, SCANNED_MIN), SCANNED_MAX))
+    if pattern != b"*":
+        matches = matcher(pattern).fullmatch
+        found = [pair for pair in found if matches(pair[0])]
+    return b"%d" % cursor, found

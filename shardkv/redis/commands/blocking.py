@@ -10,7 +10,7 @@ from typing import Final
 
 from shardkv.redis.commands import lists, sorted_sets, streams
 from shardkv.redis.commands.arguments import Args, number, number_of_keys
-from shardkv.redis.data.long_list import List
+from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, NullArray, Reply
 from shardkv.redis.data.rows import BlockingAttempt, Rows
 from shardkv.redis.data.stream import Stream

@@ -6,7 +6,8 @@ from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number
-from shardkv.redis.commands.sorted_sets import split_options, zadd
+from shardkv.redis.commands.sorted_sets import scores_of, split_options, zadd
+from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import SortedSet
@@ -168,11 +169,6 @@ def _unit(text: bytes) -> float:
     return UNITS[text.upper()]
 
 
-def _scores(rows: Rows, key: bytes) -> dict[bytes, float]:
-    value = rows.of(key, SortedSet)
-    return {} if value is None else value.scores
-
-
 def geoadd(rows: Rows, args: Args) -> Reply:
     key, *words = args
     options, words = split_options(words, (b"NX", b"XX", b"CH"))
@@ -185,7 +181,7 @@ def geoadd(rows: Rows, args: Args) -> Reply:
 
 
 def geopos(rows: Rows, args: Args) -> Reply:
-    scores = _scores(rows, args[0])
+    scores = scores_of(rows, args[0]).find(args[1:])
     return [
         list(decode_score(scores[member])) if member in scores else NULL_ARRAY
         for member in args[1:]
@@ -193,7 +189,7 @@ def geopos(rows: Rows, args: Args) -> Reply:
 
 
 def geohash(rows: Rows, args: Args) -> Reply:
-    scores = _scores(rows, args[0])
+    scores = scores_of(rows, args[0]).find(args[1:])
     return [_hash(scores[member]) if member in scores else None for member in args[1:]]
 
 
@@ -209,7 +205,7 @@ def geodist(rows: Rows, args: Args) -> Reply:
     if len(words) > 1:
         raise ErrorReply(SYNTAX)
     unit = _unit(words[0]) if words else 1.0
-    scores = _scores(rows, key)
+    scores = scores_of(rows, key)
     if one not in scores or other not in scores:
         return None
     return b"%.4f" % (distance(decode_score(scores[one]), decode_score(scores[other])) / unit)
@@ -261,7 +257,7 @@ class GeoSearchOptions:
         reach = math.hypot(width, height) / 2 if self.sides else width / 2
         found: list[GeoMatch] = []
         for low, high in fields(self.middle, width / 2, height / 2, reach):
-            for score, member in value.order[value.before(low, False) : value.before(high, False)]:
+            for member, score in value.slice(value.before(low, False), value.before(high, False)):
                 if self.takes_any and len(found) == self.count:
                     break
                 meters = self.meters(decode_score(score))
@@ -296,14 +292,14 @@ def _size(text: bytes, name: str) -> float:
     return size
 
 
-def _member(scores: dict[bytes, float], member: bytes) -> Coordinates:
+def _member(scores: Members[float], member: bytes) -> Coordinates:
     if member not in scores:
         raise ErrorReply("ERR could not decode requested zset member")
     return decode_score(scores[member])
 
 
 def _options(
-    search: GeoSearchOptions, words: Sequence[bytes], scores: dict[bytes, float]
+    search: GeoSearchOptions, words: Sequence[bytes], scores: Members[float]
 ) -> GeoSearchOptions:
     """Apply the options in `words` to a search. Some commands support only a subset."""
     is_new = search.middle is None  # GEOSEARCH gives even the center as an option.
@@ -368,12 +364,9 @@ def _answer(rows: Rows, search: GeoSearchOptions, key: bytes, command: str) -> R
     rows.delete(search.target)
     if found:
         stored = SortedSet()
-        for each in found:
-            stored.do(
-                "ZADD",
-                each.meters / search.unit if search.stores_distance else each.score,
-                each.member,
-            )
+        scores = [m.meters / search.unit if search.stores_distance else m.score for m in found]
+        pairs = zip(scores, [each.member for each in found], strict=True)
+        stored.do("ZADD", *[each for pair in pairs for each in pair])
         rows.put(search.target, stored)
     return len(found)
 
@@ -388,7 +381,7 @@ def geosearchstore(rows: Rows, args: Args) -> Reply:
 
 
 def _search(rows: Rows, key: bytes, words: Args, target: bytes | None, command: str) -> Reply:
-    scores = _scores(rows, key)
+    scores = scores_of(rows, key)
     search = _options(GeoSearchOptions(target=target), words, scores)
     name = command.lower()
     if search.middle is None:
@@ -410,7 +403,7 @@ def georadius_ro(rows: Rows, args: Args) -> Reply:
 
 def georadiusbymember(rows: Rows, args: Args) -> Reply:
     key, member, radius, unit, *words = args
-    scores = _scores(rows, key)
+    scores = scores_of(rows, key)
     if not scores:  # An empty set has no matches, so any center will do.
         return _around(rows, key, Coordinates(0.0, 0.0), b"0", b"m", words)
     return _around(rows, key, _member(scores, member), radius, unit, words)
@@ -429,7 +422,7 @@ def _only_read(words: Args) -> None:
 def _around(
     rows: Rows, key: bytes, middle: Coordinates, radius: bytes, unit: bytes, words: Sequence[bytes]
 ) -> Reply:
-    scores = _scores(rows, key)
+    scores = scores_of(rows, key)
     size, meters = _size(radius, "radius"), _unit(unit)
     search = GeoSearchOptions(middle=middle, radius=size * meters, unit=meters)
     return _answer(rows, _options(search, words, scores), key, "STORE option in GEORADIUS")

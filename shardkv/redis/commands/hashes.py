@@ -3,11 +3,16 @@
 from decimal import Decimal
 
 from shardkv.limits import INTEGER_MAX
-from shardkv.redis.commands.arguments import Args, integer, random_members, scan_reply
+from shardkv.redis.commands.arguments import Args, integer, random_members, scan_members
 from shardkv.redis.commands.strings import add_decimals, decimal
+from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import OK, ErrorReply, Pairs, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import Hash
+
+
+def _fields(rows: Rows, key: bytes) -> Members[bytes]:
+    return (rows.of(key, Hash) or Hash()).members
 
 
 def hset(rows: Rows, args: Args) -> Reply:
@@ -30,26 +35,22 @@ def hmset(rows: Rows, args: Args) -> Reply:
 
 def hsetnx(rows: Rows, args: Args) -> Reply:
     key, field, text = args
-    value = rows.of(key, Hash)
-    if value is not None and field in value.fields:
+    if field in _fields(rows, key):
         return 0
     return hset(rows, (key, field, text))
 
 
 def hget(rows: Rows, args: Args) -> Reply:
-    value = rows.of(args[0], Hash)
-    return None if value is None else value.fields.get(args[1])
+    return _fields(rows, args[0]).get(args[1])
 
 
 def hmget(rows: Rows, args: Args) -> Reply:
-    value = rows.of(args[0], Hash)
-    fields = {} if value is None else value.fields
-    return [fields.get(field) for field in args[1:]]
+    found = _fields(rows, args[0]).find(args[1:])
+    return [found.get(field) for field in args[1:]]
 
 
 def hgetall(rows: Rows, args: Args) -> Reply:
-    value = rows.of(args[0], Hash)
-    return {} if value is None else dict(value.fields)
+    return dict(_fields(rows, args[0]).all())
 
 
 def hkeys(rows: Rows, args: Args) -> Reply:
@@ -75,9 +76,7 @@ def hstrlen(rows: Rows, args: Args) -> Reply:
 def hdel(rows: Rows, args: Args) -> Reply:
     key, *fields = args
     value = rows.of(key, Hash)
-    there = (
-        [] if value is None else [each for each in dict.fromkeys(fields) if each in value.fields]
-    )
+    there = {} if value is None else value.members.find(fields)
     if value is not None and there:
         value.do("HDEL", *there)
         rows.keep(key, value)
@@ -114,13 +113,12 @@ def hrandfield(rows: Rows, args: Args) -> Reply:
     count = integer(words[0]) if words else None
     if len(words) > 1 and not with_values:
         raise ErrorReply("ERR syntax error")
-    fields: dict[bytes, bytes] = hgetall(rows, args)
-    picked = random_members(rows.rng, list(fields), count)
+    picked = random_members(rows.rng, _fields(rows, args[0]), count)
     if count is None:
-        return picked[0] if picked else None
-    return Pairs([(field, fields[field]) for field in picked]) if with_values else picked
+        return picked[0][0] if picked else None
+    return Pairs(picked) if with_values else [field for field, _ in picked]
 
 
 def hscan(rows: Rows, args: Args) -> Reply:
-    fields: dict[bytes, bytes] = hgetall(rows, args)
-    return [b"0", [text for field in scan_reply(fields, args) for text in (field, fields[field])]]
+    cursor, found = scan_members(_fields(rows, args[0]), args)
+    return [cursor, [text for pair in found for text in pair]]

@@ -1,13 +1,14 @@
 """Generic commands for keys of any type, including expiration."""
 
-from copy import deepcopy
-
+from shardkv.limits import MIB
 from shardkv.redis.commands.strings import SYNTAX, Args, expiry_time, integer
 from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
 from shardkv.redis.data.rows import DATABASES, CachedRow, Rows
 from shardkv.redis.data.structures import Hash, Set, SortedSet, Value
 from shardkv.redis.data.values import pack_effects, type_of
 
+MOVED_BYTES_MAX = 2 * MIB
+"""A collection with more bytes of segments than this is renamed without being read."""
 BAD_DATABASE = "ERR DB index is out of range"
 SAME = "ERR source and destination objects are the same"
 
@@ -45,8 +46,20 @@ def _rename(rows: Rows, args: Args) -> None:
         # Wire format: Redis clients match this text.
         raise ErrorReply("ERR no such key")
     if args[0] != args[1]:
-        rows.put(args[1], rows.moved(kept.value, args[1]), kept.ends)
+        rows.put(args[1], moved(kept.value), kept.ends)
         rows.delete(args[0])
+
+
+def moved(value: bytes | Value) -> bytes | Value:
+    """Return the value to store at the new key of a rename or move.
+
+    Permissions on a segment are those on the name embedded in its key, so a renamed collection gets
+    new segments. One that is too large to rewrite keeps its segments, which remain governed by the
+    permissions of its old name.
+    """
+    if isinstance(value, Value) and value.home and value.segment_bytes <= MOVED_BYTES_MAX:
+        return value.copy()
+    return value
 
 
 def copy(rows: Rows, args: Args) -> Reply:
@@ -67,7 +80,8 @@ def copy(rows: Rows, args: Args) -> Reply:
     kept, there = rows.get(source), rows.get(target, db)
     if kept is None or (there is not None and not replaces):
         return 0
-    rows.put(target, deepcopy(kept.value), kept.ends, db)
+    value = kept.value.copy() if isinstance(kept.value, Value) else kept.value
+    rows.put(target, value, kept.ends, db)
     return 1
 
 
@@ -78,7 +92,7 @@ def move(rows: Rows, args: Args) -> Reply:
     kept, there = rows.get(args[0]), rows.get(args[0], db)
     if kept is None or there is not None:
         return 0
-    rows.put(args[0], rows.moved(kept.value, args[0]), kept.ends, db)
+    rows.put(args[0], moved(kept.value), kept.ends, db)
     rows.delete(args[0])
     return 1
 
@@ -203,7 +217,11 @@ def memory(rows: Rows, args: Args) -> Reply:
     if kept is None:
         return None
     value = kept.value
-    return len(args[1]) + len(value if isinstance(value, bytes) else pack_effects(value.anew()))
+    if isinstance(value, bytes):
+        return len(args[1]) + len(value)
+    if value.home:
+        return len(args[1]) + len(value.data or b"") + value.segment_bytes
+    return len(args[1]) + len(pack_effects(value.as_effects()))
 
 
 def encoding_of(value: bytes | Value) -> bytes:
@@ -216,13 +234,15 @@ def encoding_of(value: bytes | Value) -> bytes:
 def _structure(value: Value) -> bytes:
     """Return the encoding of a collection, based on Redis's default size thresholds."""
     if isinstance(value, Set):
-        is_small = len(value) <= 512 and all(map(_is_integer, value.members))
+        is_small = len(value) <= 512 and all(map(_is_integer, value.members.all()))
         return b"intset" if is_small else b"hashtable"
     if isinstance(value, Hash):
-        texts = [text for pair in value.fields.items() for text in pair]
-        return b"listpack" if len(value) <= 512 and max(map(len, texts)) <= 64 else b"hashtable"
+        is_small = len(value) <= 512 and all(
+            len(text) <= 64 for pair in value.members.all().items() for text in pair
+        )
+        return b"listpack" if is_small else b"hashtable"
     if isinstance(value, SortedSet):
-        is_small = len(value) <= 128 and max(map(len, value.scores)) <= 64
+        is_small = len(value) <= 128 and max(map(len, value.members.all())) <= 64
         return b"listpack" if is_small else b"skiplist"
     return b"quicklist" if value.kind == b"list" else value.kind
 

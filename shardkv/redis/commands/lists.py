@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from itertools import islice
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, integer, number_of_keys, span
-from shardkv.redis.data.long_list import List
+from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import NULL_ARRAY, OK, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 

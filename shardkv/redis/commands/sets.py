@@ -1,6 +1,7 @@
 """Set commands."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any, TypeVar
 
 from shardkv.redis.commands.arguments import (
     SYNTAX,
@@ -8,18 +9,22 @@ from shardkv.redis.commands.arguments import (
     integer,
     number_of_keys,
     random_members,
-    scan_reply,
+    scan_members,
 )
 from shardkv.redis.commands.lists import POSITIVE
+from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import ErrorReply, Reply, SetReply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import Set
+
+V = TypeVar("V")
 
 
 def sadd(rows: Rows, args: Args) -> Reply:
     key, *words = args
     value = rows.of(key, Set) or Set()
-    new = [each for each in dict.fromkeys(words) if each not in value.members]
+    there = value.members.find(words)
+    new = [each for each in dict.fromkeys(words) if each not in there]
     if new:
         value.do("SADD", *new)
         rows.keep(key, value)
@@ -31,21 +36,20 @@ def srem(rows: Rows, args: Args) -> Reply:
     value = rows.of(key, Set)
     if value is None:
         return 0
-    there = [each for each in dict.fromkeys(words) if each in value.members]
+    there = value.members.find(words)
     if there:
         value.do("SREM", *there)
         rows.keep(key, value)
     return len(there)
 
 
-def members(rows: Rows, key: bytes) -> dict[bytes, None]:
+def members(rows: Rows, key: bytes) -> Members[int]:
     """Return a set's members, or none if the key does not exist. Do not modify the result."""
-    value = rows.of(key, Set)
-    return {} if value is None else value.members
+    return (rows.of(key, Set) or Set()).members
 
 
 def smembers(rows: Rows, args: Args) -> Reply:
-    return SetReply(members(rows, args[0]))
+    return SetReply(members(rows, args[0]).all())
 
 
 def scard(rows: Rows, args: Args) -> Reply:
@@ -57,7 +61,7 @@ def sismember(rows: Rows, args: Args) -> Reply:
 
 
 def smismember(rows: Rows, args: Args) -> Reply:
-    there = members(rows, args[0])
+    there = members(rows, args[0]).find(args[1:])
     return [int(each in there) for each in args[1:]]
 
 
@@ -82,7 +86,7 @@ def spop(rows: Rows, args: Args) -> Reply:
     count = integer(words[0], POSITIVE) if words else None
     if count is not None and count < 0:
         raise ErrorReply(POSITIVE)
-    picked = random_members(rows.rng, list(members(rows, key)), count)
+    picked = [member for member, _ in random_members(rows.rng, members(rows, key), count)]
     if picked:
         srem(rows, (key, *picked))
     if count is None:
@@ -95,7 +99,7 @@ def srandmember(rows: Rows, args: Args) -> Reply:
     if len(words) > 1:
         raise ErrorReply(SYNTAX)
     count = integer(words[0]) if words else None
-    picked = random_members(rows.rng, list(members(rows, key)), count)
+    picked = [member for member, _ in random_members(rows.rng, members(rows, key), count)]
     if count is None:
         return picked[0] if picked else None
     return picked
@@ -104,22 +108,35 @@ def srandmember(rows: Rows, args: Args) -> Reply:
 def intersection(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
     rows.expect(keys)
     first, *others = sorted([members(rows, key) for key in dict.fromkeys(keys)], key=len)
-    return [each for each in first if all(each in other for other in others)]
+    found = list(first.all())
+    for other in others:
+        there = other.find(found)
+        found = [each for each in found if each in there]
+    return found
 
 
 def union(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
     rows.expect(keys)
-    found: dict[bytes, None] = {}
+    found: dict[bytes, int] = {}
     for key in dict.fromkeys(keys):
-        found.update(members(rows, key))
+        found.update(members(rows, key).all())
     return list(found)
 
 
 def difference(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
     """Return the members of the first set that are in none of the others."""
     rows.expect(keys)
-    first, others = members(rows, keys[0]), set(union(rows, keys[1:]))
-    return [each for each in first if each not in others]
+    first, *others = [members(rows, key) for key in (keys[0], *dict.fromkeys(keys[1:]))]
+    return list(without(first.all(), others))
+
+
+def without(found: Mapping[bytes, V], others: Sequence[Members[Any]]) -> dict[bytes, V]:
+    """Return the members of `found` that are in none of the others, reading the smaller side."""
+    left = dict(found)
+    for other in others:
+        for member in other.all() if len(other) < len(left) else other.find(left):
+            left.pop(member, None)
+    return left
 
 
 def sinter(rows: Rows, args: Args) -> Reply:
@@ -169,4 +186,5 @@ def sintercard(rows: Rows, args: Args) -> Reply:
 
 
 def sscan(rows: Rows, args: Args) -> Reply:
-    return [b"0", scan_reply(members(rows, args[0]), args)]
+    cursor, found = scan_members(members(rows, args[0]), args)
+    return [cursor, [member for member, _ in found]]

@@ -1,11 +1,11 @@
 """Sorted set commands."""
 
 import math
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import takewhile
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from shardkv.redis.commands.arguments import (
     SYNTAX,
@@ -15,10 +15,12 @@ from shardkv.redis.commands.arguments import (
     number,
     number_of_keys,
     random_members,
-    scan_reply,
+    scan_members,
     span,
 )
 from shardkv.redis.commands.lists import POSITIVE, parse_mpop_args
+from shardkv.redis.commands.sets import without
+from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Pairs, Reply
 from shardkv.redis.data.replies import number as shown
 from shardkv.redis.data.rows import WRONG_TYPE, Rows
@@ -48,10 +50,11 @@ def zadd(rows: Rows, args: Args) -> Reply:
     given = [(member, number(text)) for text, member in zip(words[::2], words[1::2], strict=True)]
     value = rows.of(key, SortedSet) or SortedSet()
     new: dict[bytes, float] = {}
+    scores = value.members.find(words[1::2])
     added = changed = 0
     last: float | None = None
     for member, score in given:
-        old = new.get(member, value.scores.get(member))
+        old = new.get(member, scores.get(member))
         last = None
         if (b"NX" in options and old is not None) or (b"XX" in options and old is None):
             continue
@@ -99,8 +102,10 @@ def zincrby(rows: Rows, args: Args) -> Reply:
     key, text, member = args
     more = number(text)
     value = rows.of(key, SortedSet) or SortedSet()
-    score = add_scores(value.scores.get(member, 0.0), more)
-    _add(rows, key, value, {member: score})
+    old = value.members.get(member)
+    score = add_scores(old or 0.0, more)
+    if score != old:
+        _add(rows, key, value, {member: score})
     return score
 
 
@@ -109,16 +114,20 @@ def zrem(rows: Rows, args: Args) -> Reply:
     value = rows.of(key, SortedSet)
     if value is None:
         return 0
-    return _remove(
-        rows, key, value, [each for each in dict.fromkeys(members) if each in value.scores]
-    )
-
-
-def _remove(rows: Rows, key: bytes, value: SortedSet, members: Sequence[bytes]) -> int:
-    if members:
-        value.do("ZREM", *members)
+    there = value.members.find(members)
+    if there:
+        value.do("ZREM", *there)
         rows.keep(key, value)
-    return len(members)
+    return len(there)
+
+
+def _remove_ranks(rows: Rows, key: bytes, value: SortedSet, start: int, stop: int) -> int:
+    if stop - start == len(value):  # Deleting the key reads none of its segments.
+        rows.delete(key)
+    elif start < stop:
+        value.remove_ranks(start, stop)
+        rows.keep(key, value)
+    return max(stop - start, 0)
 
 
 def zpopmin(rows: Rows, args: Args) -> Reply:
@@ -145,11 +154,11 @@ def pop_members(rows: Rows, key: bytes, is_lowest: bool, count: int = 1) -> Foun
     value = rows.of(key, SortedSet)
     if value is None:
         return None
-    order = value.order
-    some = order[:count] if is_lowest else order[: -count - 1 : -1]
-    found = [(member, score) for score, member in some]
-    _remove(rows, key, value, [member for member, _ in found])
-    return found
+    count = min(count, len(value))
+    start = 0 if is_lowest else len(value) - count
+    found = value.slice(start, start + count)
+    _remove_ranks(rows, key, value, start, start + count)
+    return found if is_lowest else found[::-1]
 
 
 def zmpop(rows: Rows, args: Args) -> Reply:
@@ -164,14 +173,17 @@ def zmpop(rows: Rows, args: Args) -> Reply:
 # Reading members
 
 
+def scores_of(rows: Rows, key: bytes) -> Members[float]:
+    """Return a sorted set's scores, or none if the key does not exist. Do not modify them."""
+    return (rows.of(key, SortedSet) or SortedSet()).members
+
+
 def zscore(rows: Rows, args: Args) -> Reply:
-    value = rows.of(args[0], SortedSet)
-    return None if value is None else value.scores.get(args[1])
+    return scores_of(rows, args[0]).get(args[1])
 
 
 def zmscore(rows: Rows, args: Args) -> Reply:
-    value = rows.of(args[0], SortedSet)
-    scores = {} if value is None else value.scores
+    scores = scores_of(rows, args[0]).find(args[1:])
     return [scores.get(member) for member in args[1:]]
 
 
@@ -190,9 +202,9 @@ def zrevrank(rows: Rows, args: Args) -> Reply:
 def _rank(rows: Rows, args: Args, is_reverse: bool) -> int | None:
     key, member = args
     value = rows.of(key, SortedSet)
-    if value is None or member not in value.scores:
+    if value is None or (score := value.members.get(member)) is None:
         return None
-    rank = value.rank(member)
+    rank = value.rank(score, member)
     return len(value) - 1 - rank if is_reverse else rank
 
 
@@ -202,19 +214,16 @@ def zrandmember(rows: Rows, args: Args) -> Reply:
     count = integer(words[0]) if words else None
     if len(words) > 1 and not with_scores:
         raise ErrorReply(SYNTAX)
-    value = rows.of(key, SortedSet)
-    scores = {} if value is None else value.scores
-    picked = random_members(rows.rng, list(scores), count)
+    picked = random_members(rows.rng, scores_of(rows, key), count)
     if count is None:
-        return picked[0] if picked else None
-    return Pairs([(member, scores[member]) for member in picked]) if with_scores else picked
+        return picked[0][0] if picked else None
+    return Pairs(picked) if with_scores else [member for member, _ in picked]
 
 
 def zscan(rows: Rows, args: Args) -> Reply:
-    value = rows.of(args[0], SortedSet)
-    scores = {} if value is None else value.scores
-    found = scan_reply([member for _, member in value.order] if value else (), args)
-    return [b"0", [text for member in found for text in (member, shown(scores[member]))]]
+    cursor, found = scan_members(scores_of(rows, args[0]), args)
+    found.sort(key=lambda pair: pair[::-1])
+    return [cursor, [text for member, score in found for text in (member, shown(score))]]
 
 
 # Ranges
@@ -254,8 +263,12 @@ def _by_text(low: bytes, high: bytes) -> Between:
     def place(value: SortedSet, text: bytes, is_low: bool) -> int:
         if text in (b"-", b"+"):
             return 0 if text == b"-" else len(value)
-        find = bisect_left if (text[:1] == b"[") is is_low else bisect_right
-        return find(value.order, text[1:], key=lambda each: each[1])
+        member = text[1:] if (text[:1] == b"[") is is_low else text[1:] + b"\0"
+        ((_, score),) = value.slice(0, 1)
+        if value.before(score, inclusive=True) == len(value):
+            return value.rank(score, member)
+        # The scores differ, so the result is unspecified, as in Redis.
+        return bisect_left(range(len(value)), member, key=lambda at: value.slice(at, at + 1)[0][0])
 
     def places(value: SortedSet) -> tuple[int, int]:
         return place(value, low, True), place(value, high, False)
@@ -286,7 +299,7 @@ class RangeOptions:
         else:
             start = min(start + self.offset, stop)
             stop = stop if self.count < 0 else min(start + self.count, stop)
-        found = [(member, score) for score, member in value.order[start:stop]]
+        found = value.slice(start, stop)
         return found[::-1] if self.is_reverse else found
 
 
@@ -377,11 +390,17 @@ def zrevrangebylex(rows: Rows, args: Args) -> Reply:
 
 
 def zcount(rows: Rows, args: Args) -> Reply:
-    return len(RangeOptions(_by_score(args[1], args[2])).of(rows, args[0]))
+    return _count(rows, args[0], _by_score(args[1], args[2]))
 
 
 def zlexcount(rows: Rows, args: Args) -> Reply:
-    return len(RangeOptions(_by_text(args[1], args[2])).of(rows, args[0]))
+    return _count(rows, args[0], _by_text(args[1], args[2]))
+
+
+def _count(rows: Rows, key: bytes, between: Between) -> int:
+    value = rows.of(key, SortedSet)
+    start, stop = (0, 0) if value is None else between(value)
+    return max(stop - start, 0)
 
 
 def zremrangebyrank(rows: Rows, args: Args) -> Reply:
@@ -397,9 +416,8 @@ def zremrangebylex(rows: Rows, args: Args) -> Reply:
 
 
 def _remove_range(rows: Rows, key: bytes, between: Between) -> int:
-    found = RangeOptions(between).of(rows, key)
     value = rows.of(key, SortedSet)
-    return 0 if value is None else _remove(rows, key, value, [member for member, _ in found])
+    return 0 if value is None else _remove_ranks(rows, key, value, *between(value))
 
 
 # Operations on several sets
@@ -435,7 +453,7 @@ def _combined(
     if count > len(args) - 1:
         raise ErrorReply(SYNTAX)
     keys, words = args[1 : count + 1], args[count + 1 :]
-    _check_all(rows, keys)  # Report key errors before errors in the weights.
+    _check_all(rows, keys, name)  # Report key errors before errors in the weights.
     weights: Sequence[float] = [1.0] * count
     aggregate, with_scores, at = AGGREGATES[b"SUM"], False, 0
     while at < len(words):
@@ -459,29 +477,30 @@ def _combined(
     return CombineOptions(keys, weights, aggregate, with_scores)
 
 
-def _check_all(rows: Rows, keys: Args) -> None:
-    """Raise `ErrorReply` if a key has the wrong type or the sets are too large in total."""
+def _check_all(rows: Rows, keys: Args, command: str) -> None:
+    """Raise `ErrorReply` if a key has the wrong type or the command would read too many members."""
     rows.expect(keys)
-    sizes = {key: len(_scores(rows, key)) for key in dict.fromkeys(keys)}
-    check_steps(sum([sizes[key] for key in keys]))
+    by_key = {key: len(_scores(rows, key)) for key in dict.fromkeys(keys)}
+    sizes = [by_key[key] for key in keys]
+    # An intersection or a difference only looks up the members of one set in the others.
+    most = min(sizes) if "inter" in command else sizes[0] if "diff" in command else max(sizes)
+    check_steps(sum([min(size, most) for size in sizes]))
 
 
-def _scores(rows: Rows, key: bytes) -> dict[bytes, float]:
+def _scores(rows: Rows, key: bytes) -> Members[Any]:
     """Return the scores of a sorted set, or 1 for each member of a set. Do not modify them."""
     kept = rows.get(key)
     if kept is None:
-        return {}
-    if isinstance(kept.value, SortedSet):
-        return kept.value.scores
-    if isinstance(kept.value, Set):
-        return dict.fromkeys(kept.value.members, 1.0)
+        return Members()
+    if isinstance(kept.value, SortedSet | Set):
+        return kept.value.members
     raise ErrorReply(WRONG_TYPE)
 
 
 def _union(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
     found: dict[bytes, float] = {}
     for key, weight in zip(wanted.keys, wanted.weights, strict=True):
-        for member, score in _scores(rows, key).items():
+        for member, score in _scores(rows, key).all().items():
             score = _weighed(score, weight)
             found[member] = wanted.aggregate(found[member], score) if member in found else score
     return found
@@ -489,21 +508,19 @@ def _union(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
 
 def _intersection(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
     given = [_scores(rows, key) for key in wanted.keys]
-    found: dict[bytes, float] = {}
-    for member in min(given, key=len):
-        if all(member in scores for scores in given):
-            each = [_weighed(s[member], w) for s, w in zip(given, wanted.weights, strict=True)]
-            result = each[0]
-            for score in each[1:]:
-                result = wanted.aggregate(result, score)
-            found[member] = result
+    first = given[0].find(min(given, key=len).all())
+    found = {member: _weighed(score, wanted.weights[0]) for member, score in first.items()}
+    for scores, weight in zip(given[1:], wanted.weights[1:], strict=True):
+        found = {
+            member: wanted.aggregate(found[member], _weighed(score, weight))
+            for member, score in scores.find(found).items()
+        }
     return found
 
 
 def _difference(rows: Rows, wanted: CombineOptions) -> dict[bytes, float]:
     first, *others = [_scores(rows, key) for key in wanted.keys]
-    gone = set().union(*others)
-    return {member: score for member, score in first.items() if member not in gone}
+    return {member: float(score) for member, score in without(first.all(), others).items()}
 
 
 def _weighed(score: float, weight: float) -> float:
@@ -568,7 +585,6 @@ def zintercard(rows: Rows, args: Args) -> Reply:
         limit = integer(words[1], "ERR LIMIT can't be negative")
         if limit < 0:
             raise ErrorReply("ERR LIMIT can't be negative")
-    _check_all(rows, keys)
-    first, *others = sorted([_scores(rows, key) for key in keys], key=len)
-    count = sum([all(member in scores for scores in others) for member in first])
+    _check_all(rows, keys, "zintercard")
+    count = len(_intersection(rows, CombineOptions(keys, [1.0] * len(keys), max, False)))
     return min(count, limit) if limit else count

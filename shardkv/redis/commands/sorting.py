@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, integer, number
-from shardkv.redis.data.long_list import List
+from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import WRONG_TYPE, Rows
 from shardkv.redis.data.structures import Hash, Set, SortedSet
@@ -105,9 +105,9 @@ def _items(value: List | Set | SortedSet | None) -> list[bytes]:
         case List():
             return value.read(0, len(value))
         case Set():
-            return list(value.members)
+            return list(value.members.all())
         case SortedSet():
-            return [member for _, member in value.order]
+            return [member for member, _ in value.slice(0, len(value))]
     return []
 
 
@@ -147,5 +147,5 @@ def _value(rows: Rows, key: bytes, field: bytes | None) -> bytes | None:
     if kept is None:
         return None
     if field is not None:
-        return kept.value.fields.get(field) if isinstance(kept.value, Hash) else None
+        return kept.value.members.get(field) if isinstance(kept.value, Hash) else None
     return kept.value if type(kept.value) is bytes else None

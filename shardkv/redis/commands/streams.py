@@ -1,6 +1,6 @@
 """Stream commands."""
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
@@ -13,6 +13,7 @@ from shardkv.redis.data.stream import (
     LAST,
     PART_MAX,
     UNKNOWN,
+    Entry,
     Group,
     Id,
     Stream,
@@ -31,6 +32,8 @@ ENTRY_STEPS: Final = 8
 """Cost of returning one entry, for `check_steps`."""
 ATTEMPTS: Final = 10
 """`XAUTOCLAIM` scans up to this many times `COUNT` pending entries."""
+CLAIMED_MAX: Final = (2**63 - 1) // 16
+"""The largest `COUNT` that Redis accepts in `XAUTOCLAIM`."""
 
 
 # IDs
@@ -80,8 +83,8 @@ def _ms(rows: Rows) -> int:
     return int(rows.now * 1000)
 
 
-def _entries_reply(stream: Stream, ids: Sequence[Id]) -> list[Reply]:
-    return [[text_of(id), list(stream.entries[id])] for id in ids]
+def _entries_reply(entries: Sequence[Entry]) -> list[Reply]:
+    return [[text_of(id), list(fields)] for id, fields in entries]
 
 
 # Entries
@@ -246,7 +249,7 @@ def xdel(rows: Rows, args: Args) -> Reply:
     if stream is None:
         return 0
     ids = [parse_id(text) for text in texts]
-    there = [text_of(id) for id in dict.fromkeys(ids) if id in stream.entries]
+    there = [text_of(id) for id in stream.entries.find(ids)]
     if there:
         stream.do("XDEL", *there)
         rows.keep(key, stream)
@@ -274,8 +277,10 @@ def _range(rows: Rows, key: bytes, low: bytes, high: bytes, words: Args, is_reve
     if count == 0:
         return NULL_ARRAY
     start, stop = stream.between(first, last)
-    ids = stream.order[start:stop]
-    return _entries_reply(stream, (ids[::-1] if is_reverse else ids)[:count])
+    if count is not None and count < stop - start:
+        start, stop = (stop - count, stop) if is_reverse else (start, start + count)
+    entries = stream.entries.slice(start, stop)
+    return _entries_reply(entries[::-1] if is_reverse else entries)
 
 
 def xsetid(rows: Rows, args: Args) -> Reply:
@@ -302,11 +307,11 @@ def xsetid(rows: Rows, args: Args) -> Reply:
     stream = rows.of(key, Stream)
     if stream is None:
         raise ErrorReply(NO_KEY)
-    if stream.order and last < stream.order[-1]:
+    if stream.after(last, 1):
         raise ErrorReply(
             "ERR The ID specified in XSETID is smaller than the target stream top item"
         )
-    if stream.order and added is not None and added < len(stream):
+    if added is not None and added < len(stream):
         raise ErrorReply(
             "ERR The entries_added specified in XSETID is smaller than the target stream length"
         )
@@ -400,14 +405,11 @@ def xread(rows: Rows, args: Args) -> Reply:
             )
         last = FIRST if stream is None else stream.last
         asked.append((key, stream, last if text == b"$" else parse_id(text)))
-    check_steps(
-        ENTRY_STEPS * sum([min(len(s or ()), wanted.count or PART_MAX) for _, s, _ in asked])
-    )
+    steps = 0
     for key, stream, after in asked:
-        if stream is not None and stream.order and stream.order[-1] > after:
-            start, _ = stream.between(next_id(after), LAST)
-            stop = None if wanted.count is None else start + wanted.count
-            found.append((key, _entries_reply(stream, stream.order[start:stop])))
+        if stream is not None and (entries := stream.after(after, wanted.count)):
+            check_steps(steps := steps + ENTRY_STEPS * len(entries))
+            found.append((key, _entries_reply(entries)))
     return found or NULL_ARRAY
 
 
@@ -417,7 +419,7 @@ def resolve_last_ids(rows: Rows, args: Args) -> Args:
     ids = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
         stream = rows.of(key, Stream) if text == b"$" else None
-        ids.append((text_of(stream.last) if stream else b"0-0") if text == b"$" else text)
+        ids.append((b"0-0" if stream is None else text_of(stream.last)) if text == b"$" else text)
     return [*args[: len(args) - len(ids)], *ids]
 
 
@@ -441,34 +443,40 @@ def xreadgroup(rows: Rows, args: Args) -> Reply:
             )
         asked.append((key, stream, group, None if text == b">" else parse_id(text)))
     found = NamedPairs()
-    check_steps(ENTRY_STEPS * sum([len(s) + len(group.pending) for _, s, group, _ in asked]))
+    # This is checked in advance, because a command that fails must not have delivered anything.
+    counts = [_deliverable(stream, group, wanted, after) for _, stream, group, after in asked]
+    check_steps(ENTRY_STEPS * sum(counts))
     for key, stream, group, after in asked:
         if after is not None:
-            found.append((key, _history(stream, group, wanted, after)))
-        elif stream.order and stream.order[-1] > group.last:
-            found.append((key, _deliver(rows, key, stream, group, wanted)))
+            found.append((key, _history(stream, wanted, after)))
+        elif entries := stream.after(group.last, wanted.count):
+            _deliver(rows, stream, group, wanted, [id for id, _ in entries])
+            rows.keep(key, stream)
+            found.append((key, _entries_reply(entries)))
         if found and found[-1][0] == key and wanted.consumer not in group.consumers:
             stream.do("XCONSUMER", wanted.group, wanted.consumer, _ms(rows))
             rows.keep(key, stream)
     return found or NULL_ARRAY
 
 
-def _history(stream: Stream, group: Group, wanted: ReadOptions, after: Id) -> list[Reply]:
+def _deliverable(stream: Stream, group: Group, wanted: ReadOptions, after: Id | None) -> int:
+    """Return an upper bound on the entries that `XREADGROUP` returns from one stream."""
+    if wanted.count is not None:
+        return min(wanted.count, stream.added)
+    if after is not None:
+        return stream.pending_count(wanted.group, wanted.consumer)
+    return 0 if group.last >= stream.last else len(stream) - stream.between(group.last, LAST)[0]
+
+
+def _history(stream: Stream, wanted: ReadOptions, after: Id) -> list[Reply]:
     """Return the consumer's pending entries. A deleted entry has no fields."""
-    ids = [id for id in group.pending_of(wanted.consumer) if id > after][: wanted.count]
-    return [
-        [text_of(id), list(stream.entries[id]) if id in stream.entries else NULL_ARRAY]
-        for id in ids
-    ]
+    pending = stream.pending(wanted.group, wanted.consumer, next_id(after), wanted.count)
+    entries = stream.entries.find([id for id, _ in pending])
+    return [[text_of(id), list(entries[id]) if id in entries else NULL_ARRAY] for id, _ in pending]
 
 
-def _deliver(
-    rows: Rows, key: bytes, stream: Stream, group: Group, wanted: ReadOptions
-) -> list[Reply]:
-    """Deliver entries that no consumer in the group has received yet."""
-    start, _ = stream.between(next_id(group.last), LAST)
-    stop = None if wanted.count is None else start + wanted.count
-    ids = stream.order[start:stop]
+def _deliver(rows: Rows, stream: Stream, group: Group, wanted: ReadOptions, ids: list[Id]) -> None:
+    """Record the delivery of entries that no consumer in the group has received yet."""
     read = group.read
     for id in ids:
         if read != UNKNOWN and not stream.has_gap_from(id):
@@ -480,8 +488,6 @@ def _deliver(
     stream.do("XCONSUMER", wanted.group, wanted.consumer, now)
     if not wanted.takes:
         stream.do("XCLAIM", wanted.group, wanted.consumer, now, 1, *map(text_of, ids))
-    rows.keep(key, stream)
-    return _entries_reply(stream, ids)
 
 
 # Consumer groups
@@ -602,7 +608,7 @@ def _delete_consumer(rows: Rows, key: bytes, name: bytes, words: Args) -> Reply:
     stream, group = _group(rows, key, name)
     if words[0] not in group.consumers:
         return 0
-    count = len(group.pending_of(words[0]))
+    count = stream.pending_count(name, words[0])
     stream.do("XDELCONSUMER", name, words[0])
     rows.keep(key, stream)
     return count
@@ -634,7 +640,7 @@ def xack(rows: Rows, args: Args) -> Reply:
     if stream is None or group is None:
         return 0
     ids = [parse_id(text) for text in texts]
-    there = [text_of(id) for id in dict.fromkeys(ids) if id in group.pending]
+    there = [text_of(id) for id in stream.find_pending(name, ids)]
     if there:
         stream.do("XACK", name, *there)
         rows.keep(key, stream)
@@ -644,7 +650,7 @@ def xack(rows: Rows, args: Args) -> Reply:
 def xpending(rows: Rows, args: Args) -> Reply:
     key, name, *words = args
     if not words:
-        return _summary(_existing(rows, key, name)[1])
+        return _summary(_existing(rows, key, name)[0], name)
     idle = 0
     if words[0].upper() == b"IDLE" and len(words) > 1:
         idle = integer(words[1])
@@ -653,28 +659,30 @@ def xpending(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(SYNTAX)
     count = max(integer(words[2]), 0)
     first, last = bound(words[0], True), bound(words[1], False)
-    _, group = _existing(rows, key, name)
-    now = _ms(rows)
+    stream, _ = _existing(rows, key, name)
+    consumer, now = words[3] if len(words) == 4 else None, _ms(rows)
     found: list[Reply] = []
-    for id in group.pending_of(words[3] if len(words) == 4 else None):
-        pending = group.pending[id]
-        if len(found) == count or id > last:
+    batch = min(count, NODE_ENTRIES)
+    while len(found) < count and first <= last:
+        some = stream.pending(name, consumer, first, batch)
+        for id, pending in some:
+            if id <= last and now - pending.since >= idle:
+                since = max(now - pending.since, 0)
+                found.append([text_of(id), pending.consumer, since, pending.times])
+        if len(some) < batch:
             break
-        if id >= first and now - pending.since >= idle:
-            since = max(now - pending.since, 0)
-            found.append([text_of(id), pending.consumer, since, pending.times])
-    return found
+        first, batch = next_id(some[-1][0]), 4 * batch
+    return found[:count]
 
 
-def _summary(group: Group) -> list[Reply]:
-    ids = group.pending_of()
-    if not ids:
+def _summary(stream: Stream, name: bytes) -> list[Reply]:
+    total = stream.pending_count(name)
+    if not total:
         return [0, None, None, NULL_ARRAY]
-    counts: dict[bytes, int] = {}
-    for pending in group.pending.values():
-        counts[pending.consumer] = counts.get(pending.consumer, 0) + 1
-    shown = [[consumer, b"%d" % count] for consumer, count in sorted(counts.items())]
-    return [len(ids), text_of(ids[0]), text_of(ids[-1]), shown]
+    counts = {each: stream.pending_count(name, each) for each in stream.groups[name].consumers}
+    shown = [[consumer, b"%d" % count] for consumer, count in sorted(counts.items()) if count]
+    ((first, _),) = stream.pending(name, count=1)
+    return [total, text_of(first), text_of(stream.last_pending(name)), shown]
 
 
 def xclaim(rows: Rows, args: Args) -> Reply:
@@ -712,9 +720,11 @@ def xclaim(rows: Rows, args: Args) -> Reply:
     if last > group.last:
         stream.do("XGROUP", name, text_of(last), group.read)
     claimed: list[Id] = []
+    entries = stream.entries.find(ids)
+    stream.find_pending(name, ids)  # Load their segments together.
     for id in ids:
-        pending = group.pending.get(id)
-        if id not in stream.entries:
+        pending = stream.find_pending(name, [id]).get(id)
+        if id not in entries:
             if pending:
                 stream.do("XACK", name, text_of(id))
             continue
@@ -728,10 +738,10 @@ def xclaim(rows: Rows, args: Args) -> Reply:
         claimed.append(id)
     if stream.effects:
         rows.keep(key, stream)
-    check_steps(sum([len(stream.entries[id]) for id in claimed]))
-    return (
-        [text_of(id) for id in claimed] if b"JUSTID" in options else _entries_reply(stream, claimed)
-    )
+    check_steps(sum([len(entries[id]) for id in claimed]))
+    if b"JUSTID" in options:
+        return [text_of(id) for id in claimed]
+    return _entries_reply([(id, entries[id]) for id in claimed])
 
 
 def _claim(
@@ -752,7 +762,7 @@ def xautoclaim(rows: Rows, args: Args) -> Reply:
         word = words.popleft().upper()
         if word == b"COUNT" and words:
             count = integer(words.popleft(), "ERR COUNT must be > 0")
-            if count < 1:
+            if not 1 <= count <= CLAIMED_MAX:
                 raise ErrorReply("ERR COUNT must be > 0")
         elif word == b"JUSTID":
             only_ids = True
@@ -762,13 +772,13 @@ def xautoclaim(rows: Rows, args: Args) -> Reply:
     now = _ms(rows)
     claimed: list[Id] = []
     gone: list[bytes] = []
-    todo = [id for id in group.pending_of() if id >= first]
+    todo = stream.pending(name, None, first, count * ATTEMPTS + 1)
+    entries = stream.entries.find([id for id, _ in todo])
     at = 0
     while at < min(len(todo), count * ATTEMPTS) and len(claimed) + len(gone) < count:
-        id = todo[at]
+        id, pending = todo[at]
         at += 1
-        pending = group.pending[id]
-        if id not in stream.entries:
+        if id not in entries:
             stream.do("XACK", name, text_of(id))
             gone.append(text_of(id))
         elif now - pending.since >= idle:
@@ -776,9 +786,10 @@ def xautoclaim(rows: Rows, args: Args) -> Reply:
             claimed.append(id)
     if claimed or gone:
         rows.keep(key, stream)
-    cursor = todo[at] if at < len(todo) else FIRST
-    told = [text_of(id) for id in claimed] if only_ids else _entries_reply(stream, claimed)
-    return [text_of(cursor), told, gone]
+    cursor = text_of(todo[at][0] if at < len(todo) else FIRST)
+    if only_ids:
+        return [cursor, [text_of(id) for id in claimed], gone]
+    return [cursor, _entries_reply([(id, entries[id]) for id in claimed]), gone]
 
 
 # Introspection
@@ -797,11 +808,11 @@ def xinfo(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(NO_KEY)
     if word == b"CONSUMERS" and len(args) == 3:
         _, group = _group(rows, args[1], args[2])
-        now, counts = _ms(rows), Counter([each.consumer for each in group.pending.values()])
+        now = _ms(rows)
         return [
             {
                 b"name": consumer,
-                b"pending": counts[consumer],
+                b"pending": stream.pending_count(args[2], consumer),
                 b"idle": max(now - seen, 0),
             }
             for consumer, seen in sorted(group.consumers.items())
@@ -811,7 +822,7 @@ def xinfo(rows: Rows, args: Args) -> Reply:
             {
                 b"name": name,
                 b"consumers": len(group.consumers),
-                b"pending": len(group.pending),
+                b"pending": stream.pending_count(name),
                 b"last-delivered-id": text_of(group.last),
                 b"entries-read": None if group.read == UNKNOWN else group.read,
                 b"lag": stream.lag(group),
@@ -842,11 +853,9 @@ def _about(stream: Stream, words: Args) -> Reply:
         b"recorded-first-entry-id": text_of(stream.first),
     }
     if not words:
-        ends = (
-            _entries_reply(stream, [stream.order[0], stream.order[-1]])
-            if stream.order
-            else [None, None]
-        )
+        ends: Sequence[Reply] = (None, None)
+        if length := len(stream):
+            ends = _entries_reply(stream.entries.slices([(0, 1), (length - 1, length)]))
         return {
             **told,
             b"groups": len(stream.groups),
@@ -855,7 +864,7 @@ def _about(stream: Stream, words: Args) -> Reply:
         }
     return {
         **told,
-        b"entries": _entries_reply(stream, stream.order[: count or None]),
+        b"entries": _entries_reply(stream.after(FIRST, count or None)),
         b"groups": [
             _about_group(stream, name, group, count or None)
             for name, group in sorted(stream.groups.items())
@@ -864,28 +873,24 @@ def _about(stream: Stream, words: Args) -> Reply:
 
 
 def _about_group(stream: Stream, name: bytes, group: Group, count: int | None) -> Reply:
-    pending = {id: group.pending[id] for id in group.pending_of()}
-    own: dict[bytes, list[Id]] = {consumer: [] for consumer in group.consumers}
-    for id, each in pending.items():
-        own[each.consumer].append(id)
     return {
         b"name": name,
         b"last-delivered-id": text_of(group.last),
         b"entries-read": None if group.read == UNKNOWN else group.read,
         b"lag": stream.lag(group),
-        b"pel-count": len(pending),
+        b"pel-count": stream.pending_count(name),
         b"pending": [
             [text_of(id), each.consumer, each.since, each.times]
-            for id, each in list(pending.items())[:count]
+            for id, each in stream.pending(name, count=count)
         ],
         b"consumers": [
             {
                 b"name": consumer,
                 b"seen-time": seen,
-                b"pel-count": len(own[consumer]),
+                b"pel-count": stream.pending_count(name, consumer),
                 b"pending": [
-                    [text_of(id), pending[id].since, pending[id].times]
-                    for id in own[consumer][:count]
+                    [text_of(id), each.since, each.times]
+                    for id, each in stream.pending(name, consumer, count=count)
                 ],
             }
             for consumer, seen in sorted(group.consumers.items())

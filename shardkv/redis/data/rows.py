@@ -9,21 +9,28 @@ Every miss goes through `Rows.require`.
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from copy import deepcopy
 from enum import Enum, auto
-from functools import cached_property
+from functools import cached_property, partial
 from random import Random
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import msgpack
 
-from shardkv.limits import KIB, TTL_SECONDS_MIN
-from shardkv.redis.data.list_segments import is_long, is_piece, piece_name, piece_writes
-from shardkv.redis.data.long_list import ITEM_BYTES, List, Span
+from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.redis.data.pubsub_messages import MESSAGE_SECONDS, prefix_of, stored
 from shardkv.redis.data.replies import ErrorReply, Reply
+from shardkv.redis.data.segment_writes import SegmentWrites
+from shardkv.redis.data.segments import is_segment_key, parse_segment_key, segment_key
 from shardkv.redis.data.structures import CHANGED, Value
-from shardkv.redis.data.values import CorruptValue, decode_value, writes_for
+from shardkv.redis.data.tree import Node
+from shardkv.redis.data.values import (
+    CorruptValue,
+    Segment,
+    decode_value,
+    inline_write,
+    is_segmented,
+    string_write,
+)
 from shardkv.transactions import Version, Written
 from shardkv.types import KEEP, Append, Delete, Keep, Put
 
@@ -32,10 +39,6 @@ V = TypeVar("V", bound=Value)
 # Wire format: Redis clients match this text.
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 DATABASES: Final = 16
-MOVED_BYTES_MAX: Final = 900 * KIB
-"""Maximum amount of list data that one transaction rewrites when it renames lists."""
-MOVED_PIECES_MAX: Final = 60
-"""A list with more segments than this is renamed without being read or rewritten."""
 LISTINGS: Final = b"\0\xfflisting"
 """Prefix of the pseudo-keys that hold the results of `KEYS` and similar commands."""
 
@@ -45,6 +48,13 @@ class RowNotLoaded(Exception):
 
     A script's `pcall` can swallow this exception, so the executor relies on `Rows.missing`.
     """
+
+
+class SegmentMissing(ErrorReply):
+    """A segment is gone. The collection has most likely changed since its head was read."""
+
+    def __init__(self) -> None:
+        super().__init__(CHANGED)
 
 
 class BlockingAttempt(Enum):
@@ -111,8 +121,9 @@ class Rows:
     Args:
         seen: The rows that have been read, by store key.
         now: The current time in seconds since the epoch.
-        at_hand: Returns cached list segments, which need not be read.
+        at_hand: Returns cached segments, which need not be read.
         load: Adds missing rows to `seen` during the run. Without it, a miss ends the run.
+        nonce: A random number, from which the keys of new segments are derived.
 
     Attributes:
         db: The database of the current command.
@@ -126,6 +137,7 @@ class Rows:
         now: float,
         at_hand: Callable[[bytes], ReadRow | None] = lambda name: None,
         load: Loader | None = None,
+        nonce: int = 0,
     ) -> None:
         self.now = now
         self.db = 0
@@ -135,13 +147,14 @@ class Rows:
         self._seen = seen
         self._cached_rows = at_hand
         self._load = load
-        # The lists that had an owner record when they were read.
-        self._long: dict[bytes, List] = {}
+        self._nonce = nonce
+        # The collections that had segments when they were read.
+        self._segmented: dict[bytes, Value] = {}
+        self._is_segment_missing = False
         self._kept: dict[bytes, CachedRow | None] = {}
         self._changed: dict[bytes, None] = {}
         self._touched: dict[bytes, None] = {}
         self._is_loose = False
-        self._moved_bytes = 0
         self._published: list[Written] = []
 
     @cached_property
@@ -212,48 +225,33 @@ class Rows:
         # An earlier run may have modified the value and then ended without committing.
         is_clean = seen.value is not None and not seen.value.effects
         value = seen.value if is_clean else decode_value(seen.data or b"")
-        if isinstance(value, List) and value.home:
+        if isinstance(value, Value) and value.home:
             # The raw value was copied here, so its segments belong to another key.
             if value.owner != name:
                 value = CorruptValue()
                 value.data = seen.data
             else:
-                value.fetch, self._long[name] = self._fetch, value
+                self._segmented[name] = value
+                for tree in value.trees:
+                    tree.load = partial(self._nodes, value.home)
         return value
 
-    def _fetch(
-        self, home: bytes, spans: Sequence[Span], nearby: Sequence[Span]
-    ) -> list[list[bytes]]:
-        """Return the items of these spans. See `List.fetch`."""
-        names = [piece_name(home, span.number) for span in spans]
-        if absent := self._absent_pieces(names):
-            ahead = [piece_name(home, span.number) for span in nearby]
-            self.require(absent + self._absent_pieces(ahead))
-        pieces = [self._piece(name) for name in names]
-        found = []
-        for span, piece in zip(spans, pieces, strict=True):
-            if not isinstance(piece, List) or piece.home or len(piece) < span.stop:
-                # Force a version check of the list, which has most likely changed.
-                self.is_whole = True
-                raise ErrorReply(CHANGED)
-            found.append(piece.read(span.start, span.stop))
+    def _nodes(self, home: bytes, numbers: Sequence[int], height: int) -> list[Node]:
+        """Return the nodes in these segments. See `Tree.load`."""
+        names = [segment_key(home, number) for number in numbers]
+        unknown = [name for name in names if name not in self._kept]
+        cached = {name: self._seen.get(name) or self._cached_rows(name) for name in unknown}
+        self.require([name for name, row in cached.items() if row is None])
+        for name, known in cached.items():
+            row = known or self._seen[name]
+            segment = Segment(row.data) if row.value is None else row.value
+            self._kept[name] = CachedRow(segment, None)
+        nodes = [kept and kept.value.node for kept in map(self._kept.get, names)]
+        found = [node for node in nodes if node is not None and node.height == height]
+        if len(found) < len(nodes):
+            self._is_segment_missing = True
+            raise SegmentMissing
         return found
-
-    def _absent_pieces(self, names: Iterable[bytes]) -> list[bytes]:
-        return [
-            name for name in names if name not in self._seen and self._cached_rows(name) is None
-        ]
-
-    def _piece(self, name: bytes) -> Any:
-        """Return the value of a segment that has been read or is cached."""
-        if (kept := self._kept.get(name)) is not None:
-            return kept.value
-        if name in self._seen:
-            row = self._seen[name]
-            kept = self._kept[name] = CachedRow(row.value or decode_value(row.data or b""), None)
-            return kept.value
-        known = self._cached_rows(name)
-        return known and known.value
 
     def text(self, key: bytes) -> bytes | None:
         """Return a string key's value, or None if it does not exist.
@@ -346,24 +344,6 @@ class Rows:
         self._kept[name] = None if is_over else CachedRow(value, ends)
         self._changed[name] = None
 
-    def moved(self, value: Any, key: bytes) -> Any:
-        """Return the value to store at the new key of a rename or move.
-
-        Permissions on a segment are those on the name embedded in its key, so a renamed list gets
-        new segments. A list that is too long to rewrite keeps its segments, which remain governed
-        by the permissions of its old name.
-        """
-        if not isinstance(value, List) or not value.home or len(value.pieces) > MOVED_PIECES_MAX:
-            return value
-        items = value.read(0, len(value))
-        # The old and new segment keys.
-        names = (len(value.pieces) + 4) * (len(value.home) + len(key) + 64)
-        size = sum(map(len, items)) + ITEM_BYTES * len(items) + names
-        if self._moved_bytes + size > MOVED_BYTES_MAX:
-            return value
-        self._moved_bytes += size
-        return deepcopy(value)
-
     def delete(self, key: bytes) -> bool:
         """Delete the key, and return whether it existed."""
         if self.get(key) is None:
@@ -378,7 +358,10 @@ class Rows:
 
         Raises:
             ErrorReply: A value to be written is invalid or too long.
+            SegmentMissing: A command may have stopped halfway, so nothing must be committed.
         """
+        if self._is_segment_missing:
+            raise SegmentMissing
         if not self.missing:
             with suppress(RowNotLoaded):  # Computing the writes may require more segments.
                 checks, writes = self.commit(watched)
@@ -390,13 +373,15 @@ class Rows:
 
         Each write checks the version of its own key.
         """
-        of_pieces = self._piece_writes()
-        expected = {name: row.version for name, row in self._seen.items() if not is_piece(name)}
+        segments = SegmentWrites(self._nonce)
+        expected = {n: row.version for n, row in self._seen.items() if not is_segment_key(n)}
         expected.update(watched)
         writes: list[Written] = []
         for name in self._changed:
             kept, version = self._kept[name], expected.get(name)
             seen = self._seen.get(name, UNREAD)
+            if name not in self._segmented and is_segmented(seen.data):
+                self._value(name, seen)  # It was overwritten without being decoded.
             if kept is None:
                 if version != 0:
                     writes.append(Delete(name, version))
@@ -405,24 +390,18 @@ class Rows:
             ttl: float | Keep | None = KEEP
             if seen.data is None or kept.ends != seen.ends:
                 ttl = None if kept.ends is None else max(kept.ends - self.now, TTL_SECONDS_MIN)
-            writes += writes_for(name, seen.data, kept.value, version, ttl)
+            change = (name, seen.data, kept.value, version, ttl)
+            if isinstance(kept.value, Value):
+                write = None if kept.value.home else inline_write(*change)
+                writes.append(write or segments.store(*change))
+            else:
+                writes.append(string_write(*change))
             expected.pop(name, None)
+        segments.discard([v for name, v in self._segmented.items() if name in self._changed])
         checks = [
             Version(name, version) for name, version in expected.items() if version is not None
         ]
-        return checks, writes + of_pieces + self._published
-
-    def _piece_writes(self) -> list[Written]:
-        lists: dict[bytes, List] = {}
-        for name in self._changed:
-            seen, kept = self._seen.get(name, UNREAD), self._kept[name]
-            # The list was overwritten without being decoded.
-            if name not in self._long and is_long(seen.data):
-                self._value(name, seen)
-            if kept is not None and isinstance(kept.value, List):
-                lists[name] = kept.value
-        before = [value for name, value in self._long.items() if name in self._changed]
-        return piece_writes(lists, before, lambda: self.rng.getrandbits(64))
+        return checks, writes + segments.writes + self._published
 
     @property
     def read(self) -> dict[bytes, ReadRow]:
@@ -430,12 +409,17 @@ class Rows:
 
         The order is unspecified, and strings are excluded. Accessing this property ends the run.
         """
-        for value in self._long.values():
-            value.fetch, value.dropped = None, []
+        for value in self._segmented.values():
+            for tree in value.trees:
+                tree.release()
         return {
             name: self._seen[name]._replace(value=kept.value)
             for name, kept in self._kept.items()
-            if kept is not None and isinstance(kept.value, Value) and name not in self._changed
+            if kept is not None
+            and isinstance(kept.value, Value)
+            and kept.value.data is not None
+            and name in self._seen
+            and name not in self._changed
         }
 
     def left(self, writes: Sequence[Written], versions: Sequence[int]) -> dict[bytes, ReadRow]:
@@ -444,9 +428,18 @@ class Rows:
         for write, version in zip(writes, versions, strict=True):
             name = write.key
             assert isinstance(name, bytes)
-            kept = self._kept.get(name)
-            if kept is None or not isinstance(kept.value, Value) or is_piece(name):
+            if (parsed := parse_segment_key(name)) is not None:
+                if isinstance(write, Put) and parsed[1] is not None:
+                    assert isinstance(write.value, bytes)
+                    found[name] = ReadRow(write.value, version, None, Segment(write.value))
+                else:
+                    found.pop(name, None)
                 continue
+            kept = self._kept.get(name)
+            if kept is None or not isinstance(kept.value, Value):
+                continue
+            for tree in kept.value.trees:
+                tree.release()
             assert isinstance(write, Put | Append) and isinstance(write.value, bytes)
             before = self._seen[name].data or b"" if isinstance(write, Append) else b""
             kept.value.data, kept.value.effects = before + write.value, []
@@ -466,6 +459,6 @@ def store_key(key: bytes, db: int) -> bytes:
         raise ErrorReply(
             "ERR keys with this zero-byte prefix are reserved for other databases and internal use"
         )
-    if is_piece(key):
-        raise ErrorReply("ERR keys of this form are reserved for segments of long lists")
+    if is_segment_key(key):
+        raise ErrorReply("ERR keys of this form are reserved for segments of large collections")
     return key

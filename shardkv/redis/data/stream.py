@@ -1,22 +1,21 @@
 """The stream data structure: entries and the state of consumer groups."""
 
-from bisect import bisect_left, insort
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
 from shardkv.redis.data.structures import Effect, Value, Verb, expect_texts
+from shardkv.redis.data.tree import Tree
 
 Id: TypeAlias = tuple[int, int]
 """An entry ID: milliseconds since the epoch, and a sequence number."""
+Entry: TypeAlias = tuple[Id, Sequence[bytes]]
+"""An entry's ID, and its fields and values."""
 
 PART_MAX: Final = 2**64 - 1
 FIRST: Final[Id] = (0, 0)
 LAST: Final[Id] = (PART_MAX, PART_MAX)
 UNKNOWN: Final = -1
 """A group's entries-read count when deletions have made it unknown."""
-ENTRY_BYTES: Final = 56
-"""Per-entry overhead in size estimates: the ID, and a second copy of it while pending."""
-FIELD_BYTES: Final = 3
 
 
 def text_of(entry: Id) -> bytes:
@@ -26,7 +25,10 @@ def text_of(entry: Id) -> bytes:
 def id_of(text: bytes) -> Id:
     """Parse a complete ID. Raise `ValueError` if it is invalid."""
     ms, _, number = text.partition(b"-")
-    return int(ms), int(number)
+    id = int(ms), int(number)
+    if not 0 <= min(id) <= max(id) <= PART_MAX:
+        raise ValueError("stream ID out of range")
+    return id
 
 
 class Pending(NamedTuple):
@@ -39,7 +41,7 @@ class Pending(NamedTuple):
 
 
 class Group:
-    """A consumer group.
+    """A consumer group. Its pending entries are in the stream's trees.
 
     Attributes:
         last: The ID of the last delivered entry.
@@ -51,40 +53,33 @@ class Group:
         self.last = last
         self.read = read
         self.consumers: dict[bytes, int] = {}
-        self.pending: dict[Id, Pending] = {}
-
-    def pending_of(self, consumer: bytes | None = None) -> list[Id]:
-        """Return the pending IDs of one consumer, or of all consumers, in stream order."""
-        return sorted(
-            [id for id, each in self.pending.items() if consumer in (None, each.consumer)]
-        )
 
 
 class Stream(Value):
     """A Redis stream.
 
     Attributes:
-        order: The IDs of all entries in ascending order.
+        entries: The fields of each entry, by ID.
         last: The highest ID ever used.
         added: The number of entries ever added.
         deleted: The highest deleted ID, not counting trimmed entries.
-        entries_bytes: The approximate stored size of the entries.
     """
 
     kind = b"stream"
+    metadata_verbs: Final = ("XSETID", "XGROUP", "XCONSUMER")
 
     def __init__(self) -> None:
-        super().__init__()
-        self.entries: dict[Id, Sequence[bytes]] = {}
-        self.entries_bytes = 0
-        self.order: list[Id] = []
+        self.entries = Tree()
+        self._pending = Tree()  # Maps (group, *id) to the fields of a `Pending`.
+        self._by_consumer = Tree()  # Has a key (group, consumer, *id) for each pending entry.
+        super().__init__(self.entries, self._pending, self._by_consumer)
         self.last = FIRST
         self.added = 0
         self.deleted = FIRST
         self.groups: dict[bytes, Group] = {}
 
     def __len__(self) -> int:
-        return len(self.order)
+        return len(self.entries)
 
     @property
     def is_empty(self) -> bool:
@@ -92,25 +87,32 @@ class Stream(Value):
 
     @property
     def first(self) -> Id:
-        return self.order[0] if self.order else FIRST
+        return next((id for id, _ in self.entries.slice(0, 1)), FIRST)
 
     def between(self, low: Id, high: Id) -> tuple[int, int]:
-        """Return the slice bounds in `order` of the entries from `low` to `high`, inclusive."""
-        return bisect_left(self.order, low), bisect_left(self.order, (high[0], high[1] + 1))
+        """Return the range of ranks of the entries from `low` to `high`, inclusive."""
+        start = 0 if low == FIRST else self.entries.rank(low)
+        return start, len(self) if high >= self.last else self.entries.rank((*high, 0))
+
+    def after(self, id: Id, count: int | None) -> list[Entry]:
+        """Return the first `count` entries (None for all) with a higher ID than this one."""
+        if id >= self.last:
+            return []
+        start = self.entries.rank((*id, 0))
+        return self.entries.slice(start, len(self) if count is None else start + count)
 
     def has_gap_from(self, entry: Id) -> bool:
         """Return whether an entry at or after this ID was deleted."""
-        return bool(self.order) and self.first <= self.deleted and entry <= self.deleted
+        return FIRST < self.deleted >= entry and len(self) > 0 and self.first <= self.deleted
 
     def read_until(self, entry: Id) -> int:
         """Return the number of entries ever added up to this one, or `UNKNOWN`."""
-        if not self.added or entry == self.last or (not self.order and entry < self.last):
+        if not self.added or entry == self.last or (not len(self) and entry < self.last):
             return self.added
-        if entry > self.last or (self.deleted != FIRST and self.deleted >= self.first):
+        first = self.first
+        if entry > self.last or FIRST < self.deleted >= first or entry > first:
             return UNKNOWN
-        if entry > self.first:
-            return UNKNOWN
-        return self.added - len(self) + (entry == self.first)
+        return self.added - len(self) + (entry == first)
 
     def lag(self, group: Group) -> int | None:
         """Return the number of entries that the group has not read, or None if it is unknown."""
@@ -121,45 +123,76 @@ class Stream(Value):
             read = self.read_until(group.last)
         return None if read == UNKNOWN else self.added - read
 
-    def anew(self) -> Iterator[Effect]:
-        for id, fields in self.entries.items():
+    # Pending entries
+
+    def find_pending(self, group: bytes, ids: Iterable[Id]) -> dict[Id, Pending]:
+        """Return those of the entries that are pending in the group."""
+        found = self._pending.find([(group, *id) for id in ids])
+        return {key[1:]: Pending(*fields) for key, fields in found.items()}
+
+    def pending_count(self, group: bytes, consumer: bytes | None = None) -> int:
+        _, start, stop = self._pending_range(group, consumer)
+        return stop - start
+
+    def pending(
+        self, group: bytes, consumer: bytes | None = None, low: Id = FIRST, count: int | None = None
+    ) -> list[tuple[Id, Pending]]:
+        """Return the first `count` pending entries from `low` on, of one consumer or of all."""
+        tree, start, stop = self._pending_range(group, consumer, low)
+        items = tree.slice(start, stop if count is None else min(start + count, stop))
+        if consumer is None:
+            return [(key[1:], Pending(*fields)) for key, fields in items]
+        return sorted(self.find_pending(group, [key[2:] for key, _ in items]).items())
+
+    def last_pending(self, group: bytes) -> Id:
+        """Return the highest pending ID of a group that has pending entries."""
+        tree, _, stop = self._pending_range(group, None)
+        (((_, ms, number), _),) = tree.slice(stop - 1, stop)
+        return ms, number
+
+    def _pending_range(
+        self, group: bytes, consumer: bytes | None, low: Id = FIRST
+    ) -> tuple[Tree, int, int]:
+        tree = self._pending if consumer is None else self._by_consumer
+        prefix = (group,) if consumer is None else (group, consumer)
+        return tree, tree.rank((*prefix, *low)), tree.rank((*prefix, *LAST, 0))
+
+    def as_effects(self) -> Iterator[Effect]:
+        for id, fields in self.entries.slice(0, len(self)):
             yield ("XADD", text_of(id), *fields)
+        yield from self.metadata()
+        for name in self.groups:
+            alike: dict[Pending, list[bytes]] = {}
+            for id, pending in self.pending(name):
+                alike.setdefault(pending, []).append(text_of(id))
+            for pending, ids in alike.items():
+                yield ("XCLAIM", name, *pending, *ids)
+
+    def metadata(self) -> Iterator[Effect]:
         yield ("XSETID", text_of(self.last), self.added, text_of(self.deleted))
         for name, group in self.groups.items():
             yield ("XGROUP", name, text_of(group.last), group.read)
             for consumer, seen in group.consumers.items():
                 yield ("XCONSUMER", name, consumer, seen)
-            alike: dict[Pending, list[bytes]] = {}
-            for id, pending in group.pending.items():
-                alike.setdefault(pending, []).append(text_of(id))
-            for pending, ids in alike.items():
-                yield ("XCLAIM", name, *pending, *ids)
+
+    # Effect implementations
 
     def _add(self, args: Sequence[Any]) -> None:
         text, *fields = args
         expect_texts(fields)
         id = id_of(text)
-        self.entries[id] = fields
-        self.entries_bytes += _weight(fields)
-        if self.order and id < self.order[-1]:
-            insort(self.order, id)
-        else:
-            self.order.append(id)
+        self.entries.insert([(id, tuple(fields))])
         self.last = max(id, self.last)
         self.added += 1
 
     def _delete(self, args: Sequence[Any]) -> None:
-        for text in args:
-            id = id_of(text)
-            self.entries_bytes -= _weight(self.entries.pop(id))
-            del self.order[bisect_left(self.order, id)]
-            self.deleted = max(id, self.deleted)
+        ids = [id_of(text) for text in args]
+        self.entries.delete(ids)
+        self.deleted = max(self.deleted, *ids)
 
     def _trim(self, args: Sequence[Any]) -> None:
         (count,) = args
-        for id in self.order[:count]:
-            self.entries_bytes -= _weight(self.entries.pop(id))
-        del self.order[:count]
+        self.entries.remove(0, count)
 
     def _set_id(self, args: Sequence[Any]) -> None:
         last, added, deleted = args
@@ -174,6 +207,8 @@ class Stream(Value):
     def _destroy(self, args: Sequence[Any]) -> None:
         (name,) = args
         del self.groups[name]
+        for tree in (self._pending, self._by_consumer):
+            tree.remove(tree.rank((name,)), tree.rank((name + b"\0",)))
 
     def _set_consumer(self, args: Sequence[Any]) -> None:
         name, consumer, seen = args
@@ -182,21 +217,28 @@ class Stream(Value):
 
     def _delete_consumer(self, args: Sequence[Any]) -> None:
         name, consumer = args
-        group = self.groups[name]
-        for id in group.pending_of(consumer):
-            del group.pending[id]
-        del group.consumers[consumer]
+        del self.groups[name].consumers[consumer]
+        tree, start, stop = self._pending_range(name, consumer)
+        self._pending.delete([(name, *key[2:]) for key, _ in tree.slice(start, stop)])
+        tree.remove(start, stop)
 
     def _claim(self, args: Sequence[Any]) -> None:
-        name, consumer, since, times, *ids = args
-        expect_texts([consumer])
-        pending = Pending(consumer, int(since), int(times))
-        self.groups[name].pending.update(dict.fromkeys(map(id_of, ids), pending))
+        name, consumer, since, times, *texts = args
+        expect_texts([name, consumer])
+        ids = [id_of(text) for text in texts]
+        fields = (consumer, int(since), int(times))
+        self._unassign(self._pending.update({(name, *id): fields for id in ids}))
+        self._by_consumer.insert([((name, consumer, *id), 1) for id in ids])
 
     def _acknowledge(self, args: Sequence[Any]) -> None:
-        name, *ids = args
-        for text in ids:
-            del self.groups[name].pending[id_of(text)]
+        name, *texts = args
+        found = self._pending.find([(name, *id_of(text)) for text in texts])
+        self._pending.delete(found)
+        self._unassign(found)
+
+    def _unassign(self, items: Mapping[tuple[bytes, int, int], Sequence[Any]]) -> None:
+        """Remove these items of `_pending` from the index by consumer."""
+        self._by_consumer.delete([(key[0], fields[0], *key[1:]) for key, fields in items.items()])
 
     verbs: ClassVar[Mapping[str, Verb]] = {
         "XADD": _add,
@@ -210,7 +252,3 @@ class Stream(Value):
         "XCLAIM": _claim,
         "XACK": _acknowledge,
     }
-
-
-def _weight(fields: Sequence[bytes]) -> int:
-    return ENTRY_BYTES + FIELD_BYTES * len(fields) + sum(map(len, fields))

@@ -1,15 +1,18 @@
 """The hash, set and sorted set data structures, and the base class of all non-string values.
 
 Commands modify a value only through `Value.do`, which applies an *effect*: a verb and its
-arguments. The store holds the effects, which are replayed when the value is read, so every gateway
-reconstructs exactly the value that another gateway wrote.
+arguments. The store holds a small value as its effects, which are replayed when the value is read.
+It holds a large value as trees of segments (`tree.py`).
 """
 
 import math
-from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, ClassVar, Final, TypeAlias
+from typing import Any, ClassVar, Final, Generic, Self, TypeAlias, TypeVar
 
+from shardkv.redis.data.members import Members
+from shardkv.redis.data.tree import Tree
+
+V = TypeVar("V")
 Effect: TypeAlias = tuple[Any, ...]
 """A verb and its arguments. Strings are bytes, and numbers are int or float."""
 Verb: TypeAlias = Callable[[Any, Sequence[Any]], None]
@@ -17,8 +20,6 @@ Verb: TypeAlias = Callable[[Any, Sequence[Any]], None]
 CHANGED: Final = "ERR this value was changed by another program"
 ROOM_BYTES: Final = 1024
 """A stored value may always grow to this size before compaction is considered."""
-RESORT_ABOVE: Final = 32
-"""Changing more members than this at once re-sorts the set instead of updating it one by one."""
 
 
 class Value:
@@ -29,6 +30,9 @@ class Value:
         data: The stored bytes that the value was decoded from.
         room: Compaction is considered when the stored size exceeds this many bytes.
         few: Compaction is also considered when the member count drops below this number.
+        trees: The trees that hold the value's elements once it is segmented.
+        home: The prefix of the segments' keys (`segments.py`), or empty for a small value.
+        owner: The store key that the segments belong to.
     """
 
     kind: ClassVar[bytes]
@@ -36,16 +40,22 @@ class Value:
     verbs: ClassVar[Mapping[str, Verb]]
     """The effects that the type supports. Every effect is deterministic."""
 
-    def __init__(self) -> None:
+    def __init__(self, *trees: Tree) -> None:
         self.effects: list[Effect] = []
         self.data: bytes | None = None
         self.room = ROOM_BYTES
         self.few = 0
+        self.trees = trees
+        self.home = self.owner = b""
 
     def do(self, verb: str, *args: Any) -> None:
-        """Apply an effect and record it."""
-        self.verbs[verb](self, args)
+        """Record an effect and apply it.
+
+        If a segment is missing, the effect may be applied only in part. Recording it first ensures
+        that the value is then neither cached nor reused.
+        """
         self.effects.append((verb, *args))
+        self.verbs[verb](self, args)
 
     def __len__(self) -> int:
         """Return the number of members."""
@@ -56,9 +66,29 @@ class Value:
         """Whether the value is empty, so that its key must be deleted."""
         return not len(self)
 
-    def anew(self) -> Iterator[Effect]:
-        """Yield the shortest sequence of effects that rebuilds the value from scratch."""
+    def as_effects(self) -> Iterator[Effect]:
+        """Yield the shortest sequence of effects that rebuilds the value. This reads all of it."""
         raise NotImplementedError
+
+    def copy(self) -> Self:
+        """Return an equal value that shares no segment with this one."""
+        copy = type(self)()
+        for verb, *args in self.as_effects():
+            copy.verbs[verb](copy, args)
+        return copy
+
+    def segment(self, home: bytes, owner: bytes) -> None:
+        """Keep all elements in `trees` from now on, with their segments under `home`."""
+        self.home, self.owner = home, owner
+
+    @property
+    def segment_bytes(self) -> int:
+        """The total size of the value's segments."""
+        return sum([child.size for tree in self.trees for child in tree.children])
+
+    def metadata(self) -> Iterator[Effect]:
+        """Yield the effects that rebuild whatever is not in `trees`. They read no segment."""
+        return iter(())
 
 
 def expect_texts(args: Iterable[Any]) -> None:
@@ -71,111 +101,103 @@ def expect_texts(args: Iterable[Any]) -> None:
         raise TypeError("expected byte strings")
 
 
-class Hash(Value):
-    kind = b"hash"
+class Keyed(Value, Generic[V]):
+    """A value that consists of distinct members."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.fields: dict[bytes, bytes] = {}
-
-    def __len__(self) -> int:
-        return len(self.fields)
-
-    def anew(self) -> Iterator[Effect]:
-        yield ("HSET", *[text for pair in self.fields.items() for text in pair])
-
-    def _set(self, args: Sequence[Any]) -> None:
-        expect_texts(args)
-        self.fields.update(zip(args[::2], args[1::2], strict=True))
-
-    def _delete(self, args: Sequence[Any]) -> None:
-        for field in args:
-            del self.fields[field]
-
-    verbs: ClassVar[Mapping[str, Verb]] = {"HSET": _set, "HDEL": _delete}
-
-
-class Set(Value):
-    kind = b"set"
-
-    def __init__(self, members: Iterable[bytes] = ()) -> None:
-        super().__init__()
-        self.members: dict[bytes, None] = dict.fromkeys(members)
+    def __init__(self, *indexes: Tree) -> None:
+        self.members: Members[V] = Members()
+        super().__init__(self.members.tree, *indexes)
 
     def __len__(self) -> int:
         return len(self.members)
 
-    def anew(self) -> Iterator[Effect]:
-        yield ("SADD", *self.members)
+    def segment(self, home: bytes, owner: bytes) -> None:
+        super().segment(home, owner)
+        self.members.move_to_tree()
+
+    def _remove(self, args: Sequence[Any]) -> None:
+        self.members.remove(args)
+
+
+class Hash(Keyed[bytes]):
+    kind = b"hash"
+
+    def as_effects(self) -> Iterator[Effect]:
+        yield ("HSET", *[text for pair in self.members.all().items() for text in pair])
+
+    def _set(self, args: Sequence[Any]) -> None:
+        expect_texts(args)
+        self.members.update(dict(zip(args[::2], args[1::2], strict=True)))
+
+    verbs: ClassVar[Mapping[str, Verb]] = {"HSET": _set, "HDEL": Keyed._remove}
+
+
+class Set(Keyed[int]):
+    """Members that all have the value 1."""
+
+    kind = b"set"
+
+    def as_effects(self) -> Iterator[Effect]:
+        yield ("SADD", *self.members.all())
 
     def _add(self, args: Sequence[Any]) -> None:
         expect_texts(args)
-        self.members.update(dict.fromkeys(args))
+        self.members.update(dict.fromkeys(args, 1))
 
-    def _remove(self, args: Sequence[Any]) -> None:
-        for member in args:
-            del self.members[member]
-
-    verbs: ClassVar[Mapping[str, Verb]] = {"SADD": _add, "SREM": _remove}
+    verbs: ClassVar[Mapping[str, Verb]] = {"SADD": _add, "SREM": Keyed._remove}
 
 
-class SortedSet(Value):
-    """Members ordered by score, with ties ordered bytewise."""
+class SortedSet(Keyed[float]):
+    """Members with scores, and an index that orders them by score and then bytewise."""
 
     kind = b"zset"
 
     def __init__(self) -> None:
-        super().__init__()
-        self.scores: dict[bytes, float] = {}
-        self._order: list[tuple[float, bytes]] | None = None  # None until it is sorted on demand.
+        self._order = Tree()
+        super().__init__(self._order)
 
-    def __len__(self) -> int:
-        return len(self.scores)
+    def slice(self, start: int, stop: int) -> list[tuple[bytes, float]]:
+        """Return the members with ranks in `[start, stop)`, and their scores."""
+        return [(member, score) for (score, member), _ in self._order.slice(start, stop)]
 
-    @property
-    def order(self) -> list[tuple[float, bytes]]:
-        """All `(score, member)` pairs in ascending order."""
-        if self._order is None:
-            self._order = sorted([(score, member) for member, score in self.scores.items()])
-        return self._order
-
-    def rank(self, member: bytes) -> int:
-        """Return the number of members that precede this one."""
-        return bisect_left(self.order, (self.scores[member], member))
+    def rank(self, score: float, member: bytes = b"") -> int:
+        """Return the number of members that would precede this one."""
+        return self._order.rank((score, member))
 
     def before(self, score: float, inclusive: bool) -> int:
         """Return the number of members with a score below `score` (or equal, if `inclusive`)."""
-        if inclusive:
-            if score == math.inf:
-                return len(self)
-            score = math.nextafter(score, math.inf)
-        return bisect_left(self.order, (score,))
+        if score == (math.inf if inclusive else -math.inf):
+            return len(self) if inclusive else 0
+        return self.rank(math.nextafter(score, math.inf) if inclusive else score)
 
-    def anew(self) -> Iterator[Effect]:
-        yield ("ZADD", *[each for score, member in self.order for each in (score, member)])
+    def as_effects(self) -> Iterator[Effect]:
+        pairs = self.slice(0, len(self))
+        yield ("ZADD", *[each for member, score in pairs for each in (score, member)])
 
     def _add(self, args: Sequence[Any]) -> None:
-        scores, members = args[::2], args[1::2]
-        expect_texts(members)
-        if len(members) > RESORT_ABOVE:
-            self._order = None
-        for score, member in zip(map(float, scores), members, strict=True):
-            if score != score:
-                raise ValueError("score must not be NaN")
-            self._leave(member)
-            self.scores[member] = score
-            if self._order is not None:
-                insort(self._order, (score, member))
+        expect_texts(args[1::2])
+        new = dict(zip(args[1::2], map(float, args[::2]), strict=True))
+        if any(map(math.isnan, new.values())):
+            raise ValueError("score must not be NaN")
+        if old := self.members.update(new):
+            self._order.delete([(score, member) for member, score in old.items()])
+        self._order.insert([((score, member), 1) for member, score in new.items()])
 
     def _remove(self, args: Sequence[Any]) -> None:
-        if len(args) > RESORT_ABOVE:
-            self._order = None
-        for member in args:
-            self._leave(member)
-            del self.scores[member]
+        old = self.members.find(args)
+        self.members.remove(args)
+        self._order.delete([(score, member) for member, score in old.items()])
 
-    def _leave(self, member: bytes) -> None:
-        if self._order is not None and member in self.scores:
-            del self._order[self.rank(member)]
+    def _remove_ranks(self, args: Sequence[Any]) -> None:
+        start, stop = args
+        self.members.remove([member for member, _ in self.slice(start, stop)])
+        self._order.remove(start, stop)
 
-    verbs: ClassVar[Mapping[str, Verb]] = {"ZADD": _add, "ZREM": _remove}
+    def remove_ranks(self, start: int, stop: int) -> None:
+        """Remove the members with ranks in `[start, stop)`."""
+        if self.home:  # This avoids looking up the members' scores.
+            self.do("ZCUT", start, stop)
+        else:  # Version 0.3.0 must be able to replay a small value's effects.
+            self.do("ZREM", *[member for member, _ in self.slice(start, stop)])
+
+    verbs: ClassVar[Mapping[str, Verb]] = {"ZADD": _add, "ZREM": _remove, "ZCUT": _remove_ranks}

@@ -1,9 +1,13 @@
 """Encoding of Redis values in the store.
 
 A string is stored as is, so `shardkv get` returns what `SET` wrote, and vice versa. Any other value
-is stored as `MARK` followed by the effects that build it (`structures.py`), encoded with
-MessagePack. An update appends its effects, so the Raft log carries only the change. When the
-appended effects outgrow the value itself, the value is compacted by rewriting it in full.
+starts with `MARK` and continues in MessagePack, in one of two forms:
+
+- A small value is the effects that build it (`structures.py`). An update appends its effects, so
+  the Raft log carries only the change. When the appended effects outgrow the value itself, the
+  value is compacted by rewriting it in full.
+- A large value is a *head*, `["TREE", type, home, owner, roots, metadata]`, whose trees continue in
+  segments (`segments.py`). Version 0.3.0 cannot decode a head, and therefore leaves it alone.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,9 +15,18 @@ from typing import Any, ClassVar, Final
 
 import msgpack
 
-from shardkv.limits import KIB, TRANSACTION_BYTES_MAX, VALUE_BYTES_MAX
-from shardkv.redis.data.long_list import List
+from shardkv.limits import KIB, VALUE_BYTES_MAX
+from shardkv.redis.data import legacy_lists
+from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import ErrorReply
+from shardkv.redis.data.segments import (
+    DECODE_ERRORS,
+    MARK,
+    decode_segment,
+    node_fields,
+    node_from,
+    unpack,
+)
 from shardkv.redis.data.stream import Stream
 from shardkv.redis.data.structures import (
     CHANGED,
@@ -24,20 +37,21 @@ from shardkv.redis.data.structures import (
     SortedSet,
     Value,
     Verb,
+    expect_texts,
 )
 from shardkv.transactions import Written
 from shardkv.types import Append, Keep, Put
 from shardkv.util.text import shown
 
-MARK: Final = b"\xc1redis1"
-"""Prefix of non-string values. Neither UTF-8 text nor MessagePack data starts with 0xc1."""
-WHOLE_BYTES_MAX: Final = TRANSACTION_BYTES_MAX - 64 * KIB
-"""Maximum compacted size of a value. Compaction must fit the value into one transaction."""
-ENTRIES_BYTES_MAX: Final = WHOLE_BYTES_MAX - 128 * KIB
-"""Maximum size of a stream's entries. The rest is for its groups, which grow as they consume."""
-KINDS: Final[Mapping[str, type[Value]]] = {
-    verb: kind for kind in (Hash, Set, SortedSet, List, Stream) for verb in kind.verbs
-}
+INLINE_BYTES_MAX: Final = 32 * KIB
+"""A value whose compacted effects are larger than this is segmented."""
+HEAD_BYTES_MAX: Final = 896 * KIB
+"""Only a stream with very many consumers has a head of more than a few kilobytes."""
+KINDS: Final = (Hash, Set, SortedSet, List, Stream)
+_KIND_OF_VERB: Final[Mapping[str, type[Value]]] = {v: kind for kind in KINDS for v in kind.verbs}
+_KIND_OF_NAME: Final[Mapping[bytes, type[Value]]] = {kind.kind: kind for kind in KINDS}
+_HEAD: Final = MARK + b"\x96\xa4TREE"
+_LEGACY_LIST: Final = MARK + b"\x94\xa5LHOME"
 
 
 class CorruptValue(Value):
@@ -53,8 +67,25 @@ class CorruptValue(Value):
     def __len__(self) -> int:
         return 1
 
-    def anew(self) -> Iterator[Effect]:
+    def as_effects(self) -> Iterator[Effect]:
         raise ErrorReply(CHANGED)
+
+
+class Segment(Value):
+    """A decoded segment, in the form in which read sets and caches hold values.
+
+    Attributes:
+        node: None if the segment is missing or malformed.
+    """
+
+    def __init__(self, data: bytes | None) -> None:
+        super().__init__()
+        self.data, self.node = data, decode_segment(data)
+
+
+def is_segmented(data: bytes | None) -> bool:
+    """Return whether a stored value may have segments."""
+    return data is not None and data.startswith((_HEAD, _LEGACY_LIST))
 
 
 def pack_effects(effects: Iterable[Effect]) -> bytes:
@@ -66,11 +97,21 @@ def unpack_effects(data: bytes) -> list[Effect]:
     unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=len(data), raw=False)
     unpacker.feed(memoryview(data)[len(MARK) :])
     effects = list(unpacker)
-    if unpacker.tell() != len(data) - len(MARK) or not all(
-        isinstance(effect, tuple) and effect and effect[0] in KINDS for effect in effects
-    ):
+    if unpacker.tell() != len(data) - len(MARK) or set(map(type, effects)) != {tuple}:
         raise ValueError("data is not a valid sequence of effects")
     return effects
+
+
+def encode_head(value: Value) -> bytes:
+    """Encode a segmented value whose trees have been flushed. Raise `ErrorReply` if too long."""
+    roots = [node_fields(tree.root) for tree in value.trees]
+    fields = ("TREE", value.kind, value.home, value.owner, roots, list(value.metadata()))
+    data: bytes = MARK + msgpack.packb(fields)
+    if len(data) > HEAD_BYTES_MAX:
+        raise ErrorReply(
+            f"ERR value too long: its index and consumer groups exceed {HEAD_BYTES_MAX} bytes"
+        )
+    return data
 
 
 def decode_value(data: bytes) -> Any:
@@ -78,67 +119,78 @@ def decode_value(data: bytes) -> Any:
     if not data.startswith(MARK):
         return data
     try:
-        effects = unpack_effects(data)
-        value = KINDS[effects[0][0]]()
-        for verb, *args in effects:
-            value.verbs[verb](value, args)
-    except (ValueError, TypeError, LookupError, OverflowError, msgpack.UnpackException):
+        value = _decode_collection(data)
+    except DECODE_ERRORS:
         value = CorruptValue()
     value.data = data
     return value
 
 
-def writes_for(
-    name: bytes, before: bytes | None, value: Any, version: int | None, ttl: float | Keep | None
-) -> list[Written]:
-    """Return the writes that turn `before` into `value` if the key has this version.
+def _decode_collection(data: bytes) -> Value:
+    if data.startswith(_LEGACY_LIST):
+        return legacy_lists.decode_list(unpack_effects(data))
+    if data.startswith(_HEAD):
+        _, kind, home, owner, roots, effects = unpack(data)
+        expect_texts((home, owner))
+        if not home or any(verb not in ("LENDS", *Stream.metadata_verbs) for verb, *_ in effects):
+            raise ValueError("invalid head")
+        value = _KIND_OF_NAME[kind]()
+        value.segment(home, owner)
+        for tree, root in zip(value.trees, roots, strict=True):
+            tree.root = node_from(root)
+    else:
+        effects = unpack_effects(data)
+        value = _KIND_OF_VERB[effects[0][0]]()
+    for verb, *args in effects:
+        value.verbs[verb](value, args)
+    return value
+
+
+def string_write(
+    name: bytes, before: bytes | None, text: bytes, version: int | None, ttl: float | Keep | None
+) -> Written:
+    """Return the write that replaces `before` with a string if the key has this version.
 
     Args:
         before: The stored bytes, or None if the key does not exist or was not read.
         version: The required version, or None for any version.
 
     Raises:
-        ErrorReply: The value is a string that starts with `MARK`, or has grown too long.
+        ErrorReply: The string starts with `MARK`.
     """
-    if isinstance(value, Value):
-        return [_write(name, before, value, version, ttl)]
-    if before is not None and value == before:  # Only the TTL or the version changes.
-        return [Append(name, b"", version, ttl)]
-    if value.startswith(MARK):
+    if text == before:  # Only the TTL or the version changes.
+        return Append(name, b"", version, ttl)
+    if text.startswith(MARK):
         raise ErrorReply(
             "ERR string value must not start with \\xc1redis1, a prefix reserved for other "
             "data types"
         )
-    return [Put(name, value, version, ttl)]
+    return Put(name, text, version, ttl)
 
 
-def _write(
+def inline_write(
     name: bytes, before: bytes | None, value: Value, version: int | None, ttl: float | Keep | None
-) -> Written:
-    """Return a write that either appends the value's effects or compacts it.
+) -> Written | None:
+    """Return a write that appends a small value's effects or compacts it, as `string_write` does.
 
-    The choice and the size limit are reevaluated only when the value has grown enough to affect
-    either, or has lost half of its members.
+    The choice is reevaluated only when the value has grown enough to affect it, or has lost half of
+    its members. The result is None if the value must be segmented instead.
     """
-    if isinstance(value, Stream) and value.entries_bytes > ENTRIES_BYTES_MAX:
-        raise ErrorReply(
-            f"ERR value too long: a stream's entries are limited to {ENTRIES_BYTES_MAX} bytes"
-        )
+    if len(value) > INLINE_BYTES_MAX:
+        return None
     more = None if before is None or value.data is not before else pack_effects(value.effects)
     length = len(before or b"") + len(more or b"")
     if more is not None and length <= value.room and len(value) >= value.few:
         return Append(name, more, version, ttl)
-    whole = MARK + pack_effects(value.anew())
-    spare = WHOLE_BYTES_MAX - len(whole)
-    # A pop can add a few bytes, because the offsets in a list's span get longer.
-    if spare < 0 and (spare < -ROOM_BYTES or len(value) >= len(decode_value(before or b""))):
-        raise ErrorReply(f"ERR value too long: {len(whole)} bytes, more than {WHOLE_BYTES_MAX}")
-    worth = min(2 * len(whole) + ROOM_BYTES, VALUE_BYTES_MAX)
+    whole = MARK + pack_effects(value.as_effects())
+    if len(whole) > INLINE_BYTES_MAX:
+        return None
+    worth = len(whole) + min(len(whole), INLINE_BYTES_MAX // 2) + ROOM_BYTES
     value.few = len(value) // 2
     if more is None or length > worth:
-        value.room = min(worth, WHOLE_BYTES_MAX)
+        value.room = min(worth, INLINE_BYTES_MAX)
         return Put(name, whole, version, ttl)
-    value.room = min(worth, length + spare)
+    value.room = min(worth, length + INLINE_BYTES_MAX - len(whole))
     return Append(name, more, version, ttl)
 
 
@@ -148,9 +200,15 @@ def type_of(value: Any) -> bytes:
 
 
 def lines(data: bytes) -> list[str] | None:
-    """Return a stored value's effects as command lines, or None for a string or corrupt value."""
-    if not data.startswith(MARK) or isinstance(decode_value(data), CorruptValue):
+    """Describe a stored value, or return None for a string or a corrupt value.
+
+    A small value is described by its effects, as command lines.
+    """
+    value = decode_value(data)
+    if not isinstance(value, KINDS):
         return None
+    if value.home:
+        return [f"({value.kind.decode()} of {len(value)} elements in {_word(value.home)}/)"]
     return [" ".join(map(_word, effect)) for effect in unpack_effects(data)]
 
 
@@ -168,4 +226,4 @@ def _word(arg: Any) -> str:
 
 def type_of_data(data: bytes) -> bytes:
     """Return the name that `TYPE` reports for a stored value."""
-    return type_of(decode_value(data)) if data.startswith(MARK) else b"string"
+    return type_of(decode_value(data))

@@ -68,14 +68,14 @@ def test_each_client_gets_its_own_answers_though_some_are_refused(tmp_path: Path
             rounds = CommandBatcher(CommandExecutor(kv, time.time))
             await ask(rounds, "HSET h a 1")
             wide = "x" * 600_000
-            lines = ["HINCRBY h a 1", "LPUSH h b", f"HSET h c {wide}", f"HSET h d {wide}"]
+            lines = ["HINCRBY h a 1", "LPUSH h b", f"HSET h c {wide}", f"HSET h d {wide * 2}"]
             answers = await asyncio.gather(
                 *[ask(rounds, line) for line in [*lines, "HGET h a"]], return_exceptions=True
             )
 
             shown = [each.text[:9] if isinstance(each, ErrorReply) else each for each in answers]
             assert shown[:3] == [2, "WRONGTYPE", 1] and shown[4] == b"2"
-            assert isinstance(answers[3], Exception), "no room for both"
+            assert isinstance(answers[3], Exception), "the value fits no segment"
             assert await ask(rounds, "HLEN h") == 2
 
     asyncio.run(use())

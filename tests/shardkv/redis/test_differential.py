@@ -24,6 +24,7 @@ import pytest
 from shardkv import aio
 from shardkv.redis.gateway import serving
 from shardkv.redis.server_commands import SERVED
+from tests.support.redis_keys import use_tiny_segments
 from tests.support.redis_wire import Marked, Wire, is_error, real_server, wired
 
 pytestmark = pytest.mark.retryable
@@ -37,7 +38,7 @@ LEFT_OUT: Final = {"object", "randomkey", "scan", "wait", "move", "xinfo|help", 
 """They tell of memory, or by chance; MOVE would leave keys where nobody looks."""
 NOT_QUEUED: Final = {"keys", "xgroup", "xinfo"}
 """Not served behind MULTI, or their words are counted only when they run."""
-UNORDERED: Final = {"smembers", "sinter", "sunion", "sdiff", "keys", "spop"}
+UNORDERED: Final = {"smembers", "sinter", "sunion", "sdiff", "keys", "spop", "hkeys", "hvals"}
 BY_CHANCE: Final = {"srandmember", "hrandfield", "zrandmember"}
 OF_TIME: Final = {"ttl": 60, "pttl": 60_000, "expiretime": 60, "pexpiretime": 60_000}
 MEMBERS: Final = ("a", "b", "c", "d", "", "1", "2", "-3", "ab")
@@ -181,6 +182,10 @@ def plain(words: Sequence[str], answer: Any) -> Any:
     mark = answer.mark if isinstance(answer, Marked) else "*"
     if name in ("sscan", "zscan"):
         return [items[0], sorted(items[1])]
+    if name == "hscan":
+        return [items[0], _sorted_pairs(items[1])]
+    if name == "hgetall":
+        return Marked(mark, _sorted_pairs(items))
     if name in UNORDERED or (name.startswith("sort") and "BY" in upper):
         return Marked(mark, sorted(items, key=repr))
     if name.startswith(("georadius", "geosearch")):  # by cells, unless by distance: then with ties
@@ -188,6 +193,10 @@ def plain(words: Sequence[str], answer: Any) -> Any:
     if name == "xpending" and len(words) > 3:
         return [[entry[0], entry[1], entry[3]] for entry in items]
     return _timeless(answer) if name == "xinfo" else answer
+
+
+def _sorted_pairs(items: list[Any]) -> list[Any]:
+    return sorted(map(list, zip(items[::2], items[1::2], strict=True)))
 
 
 def _first(item: Any) -> Any:
@@ -297,7 +306,13 @@ def _is_unforeseen(words: Sequence[str]) -> bool:
 
 
 @pytest.mark.release
-def test_random_commands_are_answered_as_redis_answers_them(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_segmented", [False, True])
+def test_random_commands_are_answered_as_redis_answers_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_segmented: bool
+) -> None:
+    if is_segmented:
+        use_tiny_segments(monkeypatch, inline_bytes=0)
+
     async def play() -> None:
         done: set[str] = set()
         async with aclosing(played(tmp_path, 1, 30)) as stories:

@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from shardkv.redis.data import long_list
 from simulator.linearizability import ILLEGAL, check_linearizable
 from tests.support.redis_cluster import Error, World, played, story
+from tests.support.redis_keys import use_tiny_segments
 from tests.support.seeds import some
 
 ASKED = (
@@ -87,8 +87,8 @@ def history(seed: int, count: int, kills: bool) -> list[Operation]:
 
 
 @pytest.fixture(autouse=True)
-def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(long_list, "PIECE_BYTES", 20)
+def tiny_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_tiny_segments(monkeypatch)
 
 
 @pytest.mark.release

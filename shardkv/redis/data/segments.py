@@ -1,0 +1,120 @@
+"""The keys and the encoding of segments, which hold the tree nodes of a large collection.
+
+    jobs                    the head: the collection's type, its home and the roots of its trees
+    {jobs}/list/ID          the *home*, whose value is the key that holds the head now
+    {jobs}/list/ID/NUMBER   a segment
+
+The keys say `list` for every type, because permissions and version 0.3.0 recognize that form. ID
+and NUMBER are random, so that concurrent writers never choose the same key.
+
+**Crash safety.** A stored head always has all of its segments. This holds because a segment is
+written no later than the commit that makes the head refer to it, and is deleted no earlier than the
+commit that drops the reference. Any leftover segment belongs to no collection, and `segment_gc.py`
+deletes it.
+
+**Segments need no version checks.** They are immutable, and their keys are never reused. The head's
+version therefore stands for the whole collection, and a reader that has read the head may read its
+segments at any later time. If a segment is missing, the collection has changed.
+"""
+
+import re
+from typing import Any, Final
+
+import msgpack
+
+from shardkv.limits import VALUE_BYTES_MAX
+from shardkv.redis.data.replies import ErrorReply
+from shardkv.redis.data.tree import Branch, Child, Leaf, Node, Span
+
+MARK: Final = b"\xc1redis1"
+"""Prefix of non-string values. Neither UTF-8 text nor MessagePack data starts with 0xc1."""
+HEIGHT_MAX: Final = 32
+DECODE_ERRORS: Final = (ValueError, TypeError, LookupError, OverflowError, msgpack.UnpackException)
+"""What decoding raises for bytes that another program wrote."""
+_NAME: Final = re.compile(rb"(\{.*\}/list/[0-9a-f]{16})(?:/([0-9]{1,19}))?", re.DOTALL)
+
+
+def is_segment_key(name: bytes) -> bool:
+    """Return whether this is the key of a segment or a home."""
+    return name[:1] == b"{" and _NAME.fullmatch(name) is not None
+
+
+def parse_segment_key(name: bytes) -> tuple[bytes, int | None] | None:
+    """Parse a key into its home and its segment number.
+
+    The number is None for a home itself. The result is None for any other key.
+    """
+    found = _NAME.fullmatch(name) if name[:1] == b"{" else None
+    return found and (found[1], None if found[2] is None else int(found[2]))
+
+
+def homes_of(name: bytes) -> bytes:
+    """Return the key prefix of the homes of all collections that were segmented at this key."""
+    return b"{%b}/list/" % name
+
+
+def segment_key(home: bytes, number: int) -> bytes:
+    return b"%b/%d" % (home, number)
+
+
+def encode_segment(node: Node) -> bytes:
+    """Encode a node whose children are all stored. Raise `ErrorReply` if it is too long."""
+    data: bytes = MARK + msgpack.packb(("NODE", node_fields(node)))
+    if len(data) > VALUE_BYTES_MAX:
+        raise ErrorReply(
+            f"ERR value too long: an element of a collection must fit in {VALUE_BYTES_MAX} bytes"
+        )
+    return data
+
+
+def decode_segment(data: bytes | None) -> Node | None:
+    """Decode a segment. Return None if it is missing or malformed."""
+    if data is None or not data.startswith(MARK):
+        return None
+    try:
+        verb, *fields = unpack(data)
+        if verb == "RPUSH":  # A list segment of version 0.3.0. Its `Span` provides the keys.
+            return Leaf((), fields)
+        return node_from(*fields) if verb == "NODE" else None
+    except DECODE_ERRORS:
+        return None
+
+
+def unpack(data: bytes) -> Any:
+    """Decode the one MessagePack object after `MARK`, with tuples for arrays."""
+    return msgpack.unpackb(memoryview(data)[len(MARK) :], use_list=False, strict_map_key=False)
+
+
+def node_fields(node: Node) -> tuple[Any, ...]:
+    """Return a node as plain data: its height, then its keys and values or its children."""
+    if isinstance(node, Leaf):
+        return 0, node.keys, node.values
+    return node.height, [
+        (child.low, child.count, child.size, child.number, child.summary, child.pending)
+        for child in node.children
+    ]
+
+
+def node_from(fields: Any) -> Node:
+    """Invert `node_fields`. Raise one of `DECODE_ERRORS` if the fields are malformed."""
+    height, *rest = fields
+    if height == 0:
+        keys, values = rest
+        if len(keys) != len(values):
+            raise ValueError("a leaf must have one value for each key")
+        return Leaf(keys, values)
+    (rows,) = rest
+    children = [Child(*row) for row in rows]
+    if type(height) is not int or not 0 < height <= HEIGHT_MAX or not children:
+        raise ValueError("invalid branch")
+    for child in children:
+        if not (
+            type(child.count) is type(child.size) is type(child.number) is int
+            and 0 <= child.count < 2**48
+            and type(child.pending) is dict
+            and child.node is None
+        ):
+            raise ValueError("invalid child")
+        if isinstance(child.summary, tuple):
+            child.summary = Span(*child.summary)
+    return Branch(height, children)

@@ -1,0 +1,79 @@
+"""Writing segments ahead of their commit, so that a command is not limited to one transaction.
+
+No head refers to a staged segment until the commit, so the command is still atomic. To the garbage
+collector, however, such a segment looks orphaned. The commit therefore also checks that the home
+still has the version that it had before the first segment was written. The collector changes that
+version before it deletes anything (`segment_gc.py`), which makes the commit fail and run again.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from shardkv.client.clerk import Clerk
+from shardkv.client.txn.optimistic import RetryPolicy
+from shardkv.errors import OutcomeUnknown, Unavailable
+from shardkv.limits import KIB, MIB
+from shardkv.redis.data.segments import parse_segment_key
+from shardkv.transactions import Version, Written
+from shardkv.types import Put
+
+UNSTAGED_MAX: Final = 32
+UNSTAGED_BYTES_MAX: Final = 256 * KIB
+"""New segments are part of the transaction itself, unless they exceed one of these limits."""
+IN_FLIGHT_BYTES_MAX: Final = 2 * MIB
+
+
+class Staged(NamedTuple):
+    """What remains to be committed after staging."""
+
+    checks: list[Version]
+    """The additional checks."""
+    writes: Sequence[Written]
+    versions: dict[bytes, int]
+    """The keys that were written, which are garbage if the commit is rejected."""
+
+
+async def stage(kv: Clerk, writes: Sequence[Written], trials: RetryPolicy) -> Staged:
+    """Write the new segments among these writes now, if they are too many for the transaction.
+
+    Raises:
+        ShardKVError: A write failed. The error never leaves the commands' outcome in doubt.
+    """
+    segments: dict[bytes, bytes] = {}
+    new_homes: dict[bytes, bytes] = {}
+    homes: dict[bytes, None] = {}
+    for write in writes:
+        key = write.key
+        if isinstance(write, Put) and isinstance(key, bytes) and (found := parse_segment_key(key)):
+            assert isinstance(write.value, bytes)
+            if found[1] is not None:
+                segments[key], homes[found[0]] = write.value, None
+            elif write.if_version == 0:
+                new_homes[key] = write.value
+    if len(segments) <= UNSTAGED_MAX and sum(map(len, segments.values())) <= UNSTAGED_BYTES_MAX:
+        return Staged([], writes, {})
+
+    checks = []
+    versions: dict[bytes, int] = {}
+    try:
+        for home in homes:
+            if home in new_homes:
+                versions[home] = await kv.put(home, new_homes[home], timeout=trials.left)
+            version = versions.get(home) or (await kv.life(home, timeout=trials.left)).version
+            checks.append(Version(home, version))
+        for some in _rounds(segments):
+            versions.update(await kv.put_many(some, timeout=trials.left))
+    except OutcomeUnknown as error:
+        raise Unavailable(f"could not write the segments of a large collection: {error}") from error
+    return Staged(checks, [write for write in writes if write.key not in versions], versions)
+
+
+def _rounds(segments: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
+    """Split the segments into rounds, so that the gateway's other clients are not crowded out."""
+    some: dict[bytes, bytes] = {}
+    size = 0
+    for at, (key, data) in enumerate(segments.items(), 1):
+        some[key], size = data, size + len(data)
+        if size >= IN_FLIGHT_BYTES_MAX or at == len(segments):
+            yield some
+            some, size = {}, 0
