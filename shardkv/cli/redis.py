@@ -6,12 +6,14 @@ from typing import Final
 import click
 
 from shardkv.cli.options import port_conflict_hint
-from shardkv.cli.request import Request, cluster_options
+from shardkv.cli.request import Request, cluster_options_with_timeout
 from shardkv.settings import sources, values
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import quoted
 
 LISTEN: Final = "127.0.0.1:6379"
+TIMEOUT_SECONDS: Final = 4.0
+"""Below the 5 s after which redis-py stops waiting for a reply and sends the command again."""
 
 
 def _print_commands(context: click.Context, _: click.Parameter, is_asked: bool) -> None:
@@ -59,7 +61,7 @@ Examples:
     help="List the supported Redis commands and exit.",
 )
 @click.option("--lifeline", type=int, hidden=True)
-@cluster_options
+@cluster_options_with_timeout(TIMEOUT_SECONDS)
 def redis(
     request: Request,
     listen: str,

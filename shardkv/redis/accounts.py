@@ -41,11 +41,13 @@ from shardkv.node.auth.authenticator import REMEMBERED_SECONDS
 from shardkv.node.auth.passwords import Aside, PasswordChecker, is_valid_login
 from shardkv.protocol.access import Identity
 from shardkv.redis.batching import CommandBatcher
+from shardkv.redis.counters import Counters
 from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.keyspace_commands import KeyspaceScanner
-from shardkv.redis.pubsub import Channels, SubscriberCounts
+from shardkv.redis.pubsub import Channels
 from shardkv.redis.scripts import Scripts, ScriptWorkerPool
 from shardkv.redis.segment_gc import sweep_forever
+from shardkv.redis.subscriber_counts import GatewayTally, SubscriberCounts
 from shardkv.redis.value_cache import CACHE_BYTES_MAX
 from shardkv.redis.waiters import Waiters
 
@@ -113,13 +115,17 @@ class Account:
         who: Identity,
         runner: CommandExecutor,
         rng: Random,
-        audience: SubscriberCounts,
+        audience: GatewayTally,
+        clock: Callable[[], float],
     ) -> None:
         self.kv, self.ask_who = access
         self.who = who
         self.runner = CommandBatcher(runner)
         self.waiters = Waiters(self.kv, self.runner)
-        self.channels = Channels(self.kv, audience)
+        self.channels = Channels(self.kv, audience, clock)
+        self.subscribers = SubscriberCounts(self.kv, audience, lambda: self.who)
+        runner.audience = self.subscribers.receivers
+        self.counters = Counters(self.kv)
         self._sweeping = start_background_task(
             sweep_forever(self.kv), "garbage collection of list segments has stopped"
         )
@@ -134,6 +140,7 @@ class Account:
         await self.channels.close()
         await self.waiters.close()
         await self.runner.close()
+        await self.subscribers.close()
 
 
 class Accounts:
@@ -148,6 +155,7 @@ class Accounts:
         anybody: The account of unauthenticated clients, or None if the cluster rejects them.
         trouble: The reason why the cluster has not been reached yet, or None once it has.
         logins: The number of login attempts by outcome.
+        lookups: The number of keys that read commands did not find, and the number that they found.
     """
 
     def __init__(
@@ -163,11 +171,12 @@ class Accounts:
         self.anybody: Account | None = None
         self.trouble: ShardKVError | None = Unavailable("the cluster has not been contacted yet")
         self.logins = dict.fromkeys(("ok", "wrong", "slowed"), 0)
+        self.lookups = [0, 0]
         self._open: dict[Credential, Account] = {}
         self._opening: dict[Credential, asyncio.Future[Account | None]] = {}
         self._account_tasks: dict[asyncio.Task[None], None] = {}
         self._helpers = ScriptWorkerPool(enabled=scripts)
-        self._audience = SubscriberCounts()
+        self._audience = GatewayTally(rng)
         self._passwords = PasswordChecker(aside, _now, rng.randbytes(32))
 
     def __len__(self) -> int:
@@ -275,10 +284,9 @@ class Accounts:
                 raise
             finally:
                 del self._opening[credential]
-            runner = CommandExecutor(
-                access.kv, self._clock, Scripts(self._helpers), self._audience.of
-            )
-            account = Account(access, who, runner, self._rng, self._audience)
+            runner = CommandExecutor(access.kv, self._clock, Scripts(self._helpers))
+            runner.lookups = self.lookups
+            account = Account(access, who, runner, self._rng, self._audience, self._clock)
             stack.push_async_callback(account.close)
             self._register(credential, account)
             opening.set_result(account)

@@ -47,10 +47,17 @@ from shardkv.redis.data.replies import (
     encode,
 )
 from shardkv.redis.data.rows import store_key
+from shardkv.redis.disconnects import GAVE_UP_SECONDS, LingeringClose
 from shardkv.redis.errors import NO_AUTH, error_reply_for, loading
 from shardkv.redis.keyspace_commands import WHOLE, check_permissions
-from shardkv.redis.parsing import MalformedRequest, Parser, single_get_or_set
-from shardkv.redis.pubsub import SUBSCRIPTIONS, UNSENT_BYTES_MAX, Subscriber, check_subscribed
+from shardkv.redis.parsing import MalformedRequest, OversizedRequest, Parser, single_get_or_set
+from shardkv.redis.pubsub import (
+    SUBSCRIPTIONS,
+    UNSENT_BYTES_MAX,
+    Subscriber,
+    check_subscribed,
+    time_subscriptions,
+)
 from shardkv.redis.server_commands import (
     ABOUT,
     LOGINS,
@@ -104,14 +111,15 @@ SLOW_PATH_ERRORS: Final = (fast_path.NeedsSlowPath, VersionMismatch, NotANumber,
 class ReplySlot:
     """A position in the reply order, and the encoded reply once it is ready.
 
-    A `protocol` of 0 means that the reply is suppressed.
+    A `protocol` of 0 means that the reply is suppressed. `work` is set for a fast-path command.
     """
 
-    __slots__ = ("began", "data", "protocol")
+    __slots__ = ("began", "data", "protocol", "work")
 
     def __init__(self, protocol: int, began: float) -> None:
         self.protocol, self.began = protocol, began
         self.data: bytes | None = None
+        self.work: asyncio.Future[Any] | None = None
 
 
 class Connection(asyncio.Protocol):
@@ -140,7 +148,7 @@ class Connection(asyncio.Protocol):
         self.replies_to_skip = 0
         self.connected_at = self._last_read_at = gateway.timer()
         self._last_command = "NULL"
-        self._subscriber = Subscriber(self._push, self._reply_and_close)
+        self._subscriber = Subscriber(self._push, self._reply_and_close, gateway.clock)
         self._transport: asyncio.Transport | None = None
         self._parser = Parser()
         self._requests: deque[list[bytes]] = deque()
@@ -161,6 +169,8 @@ class Connection(asyncio.Protocol):
         self._is_aborted = False  # The gateway aborted the connection.
         self._is_blocked = False  # `_task` is waiting for a key.
         self._is_flush_scheduled = False
+        self._may_be_sending = False  # The gateway is closing in the middle of a request.
+        self._lingering: LingeringClose | None = None
         self._transaction = TransactionState(gateway)
         self._protocol_error = ErrorReply("ERR Protocol error")  # The final reply after bad input.
 
@@ -184,7 +194,10 @@ class Connection(asyncio.Protocol):
         Until they finish, the connection stays registered, so that closing its account or the
         gateway also stops it.
         """
+        self._abandon_if_timed_out()
         self._is_disconnected = self._is_eof = True
+        if self._lingering is not None:
+            self._lingering.cancel()
         self._cancel_stall_timer()
         if self._is_aborted or self._is_blocked:
             self._release()
@@ -193,6 +206,19 @@ class Connection(asyncio.Protocol):
             STUCK_SECONDS, self._drop_pending_commands
         )
         self.resume_writing()
+
+    def _abandon_if_timed_out(self) -> None:
+        """Send nothing more for a client that closes because it has waited too long for a reply."""
+        if self._is_eof or self._is_aborted or not self._replies:
+            return
+        oldest = self._replies[0]
+        waited = self.gateway.timer() - max(oldest.began, self._last_read_at)
+        if oldest.protocol and waited >= GAVE_UP_SECONDS:
+            self._is_aborted = True
+            self.close_after_replies()
+            for work in (self._task, *[answer.work for answer in self._replies]):
+                if work is not None:
+                    work.cancel()
 
     def _drop_pending_commands(self) -> None:
         log.warning(
@@ -220,10 +246,12 @@ class Connection(asyncio.Protocol):
         """Run the commands already received, even if the client will not read the replies.
 
         Blocking commands are the exception, because they would pop an element that no client
-        receives.
+        receives. So is a client that has timed out, because it may retry its commands.
         """
         assert self._transport is not None, "the connection must have been established"
-        if self._is_blocked or self._transport.get_extra_info("ssl_object") is not None:
+        self._abandon_if_timed_out()
+        is_tls = self._transport.get_extra_info("ssl_object") is not None
+        if self._is_blocked or self._is_aborted or self._lingering is not None or is_tls:
             return False
         self._is_eof = True
         self._process_requests()
@@ -241,6 +269,8 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
+            if self._lingering is not None:
+                self._lingering.has_input = True
             return
         self._last_read_at = self.gateway.timer()
         if self._try_without_queue(data):
@@ -287,6 +317,7 @@ class Connection(asyncio.Protocol):
             self._requests.append([])  # An empty request marks the protocol error.
             self._protocol_error = ErrorReply(f"ERR Protocol error: {error}")
         else:
+            time_subscriptions(requests, self.gateway.clock)
             self._requests.extend(requests)
 
     def _parse_buffered(self) -> None:
@@ -318,7 +349,7 @@ class Connection(asyncio.Protocol):
     def _update_flow_control(self) -> None:
         """Pause or resume reading."""
         transport = self._transport
-        if transport is None or self._is_eof or transport.is_closing():
+        if transport is None or self._is_eof or self._lingering or transport.is_closing():
             return
         is_stuck = self._is_write_paused or self._is_blocked
         if not self._is_backlogged:
@@ -510,6 +541,7 @@ class Connection(asyncio.Protocol):
             words = waiting[0]
             if not words:
                 waiting.clear()
+                self._may_be_sending = True
                 self._reply_and_close(self._protocol_error)
                 break
             if not self._dispatch(words):
@@ -557,7 +589,9 @@ class Connection(asyncio.Protocol):
             return False
         self._keys_in_flight[name] = 1 if value is None else -1
         call = Call(command, words[1:], self.db)
-        done = partial(self._on_fast_path_done, self._reserve_reply(), call, name, begun.answer)
+        answer = self._reserve_reply()
+        answer.work = begun.future
+        done = partial(self._on_fast_path_done, answer, call, name, begun.answer)
         begun.future.add_done_callback(done)
         return True
 
@@ -565,7 +599,7 @@ class Connection(asyncio.Protocol):
         try:
             if self.user is None:
                 self.check_authenticated(name)
-            if self._subscriber.topics and self.protocol == 2:
+            if self._subscriber.topics and self.protocol == 2 and name:
                 check_subscribed(name)
             if self._transaction.queue is not None and name not in (
                 "exec",
@@ -590,6 +624,8 @@ class Connection(asyncio.Protocol):
             if name in FROM_BROWSERS:
                 self.close_after_replies()
                 return True
+            if isinstance(words, OversizedRequest):
+                raise ErrorReply(f"ERR request too large: {words.why}; nothing was done")
             raise _unknown_command_error(words)
         except ErrorReply as refused:
             if name not in ("multi", "watch"):
@@ -630,7 +666,10 @@ class Connection(asyncio.Protocol):
         check_arity(name, SUBSCRIPTIONS[name], len(words))
         if self._transaction.queue is not None:
             raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
-        work = partial(self._subscriber.answer, self.account.channels, name, words[1:])
+        if name == "pubsub":
+            work = partial(self.account.subscribers.pubsub, words[1:])
+        else:
+            work = partial(self._subscriber.answer, self.account.channels, words, self._requests)
         return self._start_task(lambda: _single_reply(work()), 1)
 
     def _start_server_command(self, name: str, words: Sequence[bytes]) -> bool:
@@ -685,6 +724,7 @@ class Connection(asyncio.Protocol):
             if begun := self._try_fast_path(call, names[0]):
                 self._keys_in_flight[names[0]] = busy + 1 if reads else -1
                 answer = self._reserve_reply()
+                answer.work = begun.future
                 begun.future.add_done_callback(
                     partial(self._on_fast_path_done, answer, call, names[0], begun.answer)
                 )
@@ -706,7 +746,9 @@ class Connection(asyncio.Protocol):
         runner = account.runner
         if runner.is_busy(name):  # Joining the key's next round costs nothing extra.
             return None
-        return fast_path.begin(account.kv, call, self.gateway.clock, runner.remembered)
+        return fast_path.begin(
+            account.kv, call, self.gateway.clock, runner.remembered, account.counters
+        )
 
     def _on_fast_path_done(
         self,
@@ -717,9 +759,16 @@ class Connection(asyncio.Protocol):
         future: "asyncio.Future[Any]",
     ) -> None:
         try:
-            reply = made(future.result())
+            result = future.result()
+            reply = made(result)
+            if self._keys_in_flight[name] > 0:
+                self.gateway.accounts.lookups[result.version != 0] += 1
+        except asyncio.CancelledError:  # The client has timed out.
+            return
         except SLOW_PATH_ERRORS:
-            task = asyncio.ensure_future(self._retry_on_slow_path(answer, call, name))
+            if self._is_aborted:
+                return
+            task = answer.work = asyncio.ensure_future(self._retry_on_slow_path(answer, call, name))
             self.gateway.tasks.add(task)
             task.add_done_callback(self.gateway.tasks.discard)
             return
@@ -784,6 +833,7 @@ class Connection(asyncio.Protocol):
                 if self._is_write_paused:
                     await self._drained.wait()
                 await self._run_and_set_replies(partial(self._execute_calls, [call]), [answer])
+        self._subscriber.barrier()
         self._task = None
         self._process_requests()
 
@@ -800,6 +850,8 @@ class Connection(asyncio.Protocol):
         self, work: Callable[[], Awaitable[Sequence[Reply]]], answers: Sequence[ReplySlot]
     ) -> None:
         await self._run_and_set_replies(work, answers)
+        if self._is_blocked or self._last_command == "exec":
+            self._subscriber.barrier()
         self._task, self._is_blocked = None, False
         self._process_requests()
 
@@ -946,7 +998,7 @@ class Connection(asyncio.Protocol):
             answer.data = data = encode(reply, answer.protocol)
         except ErrorReply as too_long:
             answer.data = data = encode(too_long)
-        if data[0] == 45:  # "-" starts an error reply.
+        if data and data[0] == 45:  # "-" starts an error reply.
             self.gateway.count_error(data)
 
     def _push(self, message: Reply) -> None:
@@ -974,7 +1026,7 @@ class Connection(asyncio.Protocol):
             if began := answers.popleft().began:
                 observe(now - began)
         transport = self._transport
-        if transport is None or self._is_disconnected or transport.is_closing():
+        if transport is None or self._is_disconnected or self._lingering or transport.is_closing():
             return
         if ready:
             self._cancel_stall_timer()
@@ -983,7 +1035,11 @@ class Connection(asyncio.Protocol):
             self._window = max(min(room, 2 * self._window, IN_FLIGHT_MAX), IN_FLIGHT_MIN)
             transport.write(data)
         if self._is_closing and not answers:
-            transport.close()
+            if self._is_eof or not self._may_be_sending:
+                transport.close()
+            elif self._lingering is None:
+                self._subscriber.leave()
+                self._lingering = LingeringClose(transport)
 
 
 def error_reply(error: Exception) -> ErrorReply:

@@ -79,9 +79,10 @@ class CommandExecutor:
 
     Args:
         clock: Returns seconds since the epoch.
-        audience: Returns the number of subscribers of a channel.
 
     Attributes:
+        audience: Returns the number of subscribers of a channel.
+        lookups: The number of keys that read commands did not find, and the number that they found.
         on_commit: Called with the store keys that a commit wrote.
         listed: Loads the rows for `Rows.listed`.
     """
@@ -91,12 +92,12 @@ class CommandExecutor:
         kv: Clerk,
         clock: Callable[[], float],
         scripts: Scripts | None = None,
-        audience: Callable[[bytes], int] = lambda channel: 0,
     ) -> None:
         self._kv = kv
         self._clock = clock
         self._scripts = scripts or Scripts()
-        self._audience = audience
+        self.audience: Callable[[bytes], Awaitable[int]] = _no_audience
+        self.lookups = [0, 0]
         self._stamps = MessageIdGenerator(kv.rng)
         self._time = asyncio.get_running_loop().time
         self._background_tasks: set[asyncio.Task[None]] = set()
@@ -110,6 +111,7 @@ class CommandExecutor:
         calls: Sequence[Call],
         watched: Mapping[bytes, int] | None = None,
         anew: Callable[[], Sequence[Call]] | None = None,
+        is_current: Callable[[], bool] = lambda: True,
     ) -> list[Reply] | None:
         """Run the commands in order and return their replies, any of which may be an `ErrorReply`.
 
@@ -118,6 +120,8 @@ class CommandExecutor:
                 if it is empty, the commands see a consistent snapshot.
             anew: Called after each conflict, before any key is read again. It returns the commands
                 to run in the next attempt.
+            is_current: Called before each commit. If it returns False, some of the commands must no
+                longer run, and the attempt counts as a conflict.
 
         Returns:
             The replies, or None if a watched key has changed.
@@ -134,7 +138,7 @@ class CommandExecutor:
             while True:
                 seen.update(unsure)
                 await self._read(keys_to_read(calls, seen), seen, trials)
-                self._count_audiences(calls, seen)
+                await self._read(_channels_to_count(calls, seen), seen, trials)
                 if any(call.name in SCRIPTS for call in calls):
                     started = self._time()
                     ran, refusal = await self._run_scripts(calls, seen, watched)
@@ -159,9 +163,12 @@ class CommandExecutor:
                 if not (checks or writes) or not (writes or watched is not None or ran.is_whole):
                     if rows is not None:
                         self.remembered.keep_all(rows.read, rows.now)
+                    self._count_lookups(calls, seen)
                     return answers
                 begun = self._time()
-                versions, lost = await self._committed(checks, writes, trials)
+                versions, lost = None, b""
+                if is_current():
+                    versions, lost = await self._committed(checks, writes, trials)
                 if versions is not None:
                     if refusal is not None:
                         raise refusal
@@ -171,6 +178,7 @@ class CommandExecutor:
                     names = _contended((), writes)
                     self.pace.won(names, begun)
                     self.on_commit(names)
+                    self._count_lookups(calls, seen)
                     return answers
                 if watched and lost in watched:
                     return None
@@ -249,17 +257,20 @@ class CommandExecutor:
         trials.pause()
         await asyncio.sleep(self._kv.rng.uniform(0, min(took / 2, AGAIN_SECONDS_MAX)))
 
-    def _count_audiences(self, calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> None:
-        """Preload the subscriber counts for `PUBLISH`, which saves a rerun."""
+    def _count_lookups(self, calls: Sequence[Call], seen: Mapping[bytes, ReadRow]) -> None:
+        """Count the hits and misses of read commands, except on keys that the run has written."""
+        if not any(call.command.flags == "readonly" for call in calls):
+            return
+        written: set[bytes] = set()
         for call in calls:
-            if call.name == "publish":
-                with suppress(ErrorReply):  # The command reports the error when it runs.
-                    prefix = prefix_of(call.args[0])
-                    seen[prefix] = self._audience_of(prefix)
-
-    def _audience_of(self, prefix: bytes) -> ReadRow:
-        """See `Rows.publish`."""
-        return ReadRow(b"%d" % self._audience(channel_of(prefix)), None, None)
+            with suppress(ErrorReply):  # The command has reported the invalid key.
+                names = [store_key(key, call.db) for key in call.named()]
+                if call.command.flags == "write":
+                    written.update(names)
+                elif call.name not in SCRIPTS:
+                    for name in names:
+                        if name in seen and name not in written:
+                            self.lookups[seen[name].data is not None] += 1
 
     async def _run_scripts(
         self,
@@ -307,6 +318,11 @@ class CommandExecutor:
             return rows.ran(execute_calls(calls, rows), watched or {}), None
         except SegmentMissing as refusal:
             return RunResult([], is_whole=True, checks=version_checks(seen)), refusal
+
+    @property
+    def timeout(self) -> float:
+        """The number of seconds after which a run gives up."""
+        return self._kv.engine.seconds(None)
 
     async def close(self) -> None:
         await cancel_and_wait(*self._background_tasks)
@@ -399,7 +415,8 @@ class CommandExecutor:
     async def _row(self, name: bytes, trials: RetryPolicy) -> ReadRow:
         """Return a key's current row."""
         if name.startswith(MESSAGES):
-            return self._audience_of(name)
+            # See `Rows.publish`.
+            return ReadRow(b"%d" % await self.audience(channel_of(name)), None, None)
         if name.startswith(LISTINGS):
             return await self.listed(name)
         if is_segment_key(name):
@@ -498,6 +515,20 @@ def overwrites(call: Call) -> bool:
     if call.name == "set":
         return len(call.args) == 2 or (len(call.args) == 4 and call.args[2].upper() in _ENDS)
     return call.name in ("mset", "setex", "psetex")
+
+
+def _channels_to_count(calls: Sequence[Call], seen: Mapping[bytes, ReadRow]) -> Iterable[bytes]:
+    """Return the rows with the subscriber counts for `PUBLISH`. Preloading them saves a rerun."""
+    wanted: dict[bytes, None] = {}
+    for call in calls:
+        if call.name == "publish":
+            with suppress(ErrorReply):  # The command reports the error when it runs.
+                wanted[prefix_of(call.args[0])] = None
+    return [name for name in wanted if name not in seen]
+
+
+async def _no_audience(channel: bytes) -> int:
+    return 0
 
 
 async def _not_listed(name: bytes) -> ReadRow:

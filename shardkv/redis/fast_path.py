@@ -16,6 +16,7 @@ from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.kv import RowWithTtl, TtlResult
 from shardkv.redis.commands.strings import checked_value, integer, parse_expiry
 from shardkv.redis.commands.table import Call
+from shardkv.redis.counters import Counters
 from shardkv.redis.data.replies import OK, Reply
 from shardkv.redis.data.rows import A_FILE, ReadRow, Rows, store_key
 from shardkv.redis.data.segments import MARK
@@ -23,7 +24,7 @@ from shardkv.redis.data.values import is_segmented
 from shardkv.redis.executor import execute_calls, expiry_from_ttl, overwrites
 from shardkv.redis.value_cache import ValueCache
 from shardkv.transactions import Version
-from shardkv.types import KEEP, Delete
+from shardkv.types import Delete
 
 TTL_COMMANDS: Final = frozenset({"exists", "touch", "ttl", "pttl", "expiretime", "pexpiretime"})
 """Commands that do not need the key's value."""
@@ -44,7 +45,7 @@ class PendingCall(NamedTuple):
 
 
 def begin(
-    kv: Clerk, call: Call, clock: Callable[[], float], remembered: ValueCache
+    kv: Clerk, call: Call, clock: Callable[[], float], remembered: ValueCache, counters: Counters
 ) -> PendingCall | None:
     """Start a command, or return None if it has no fast path.
 
@@ -79,7 +80,7 @@ def begin(
             kv.asked_put(name, checked_value(call.args[1])), _ok
         )
     else:
-        begun = _begin_write(kv, call, name, clock)
+        begun = _begin_write(kv, call, name, clock, counters)
     if begun is not None:
         # Invalidate the cache, because a TTL change does not change the version.
         remembered.take(name)
@@ -151,7 +152,7 @@ def _run_on_row(
 
 
 def _begin_write(
-    kv: Clerk, call: Call, name: bytes, clock: Callable[[], float]
+    kv: Clerk, call: Call, name: bytes, clock: Callable[[], float], counters: Counters
 ) -> PendingCall | None:
     """Start a write that needs an asyncio task, or return None if it has no fast path."""
     args = call.args
@@ -159,7 +160,7 @@ def _begin_write(
         number = integer(args[1]) if len(args) > 1 else 1
         if number == -(2**63):  # Its negation is outside the store's integer range.
             return None
-        return _task(kv.add(name, number * ADDITIONS[call.name], ttl=KEEP), lambda total: total)
+        return _task(counters.add(name, number * ADDITIONS[call.name]), lambda total: total)
     if overwrites(call) and call.name != "mset":
         unit = {"setex": b"EX", "psetex": b"PX"}.get(call.name) or args[2].upper()
         value, time = (args[1], args[3]) if call.name == "set" else (args[2], args[1])

@@ -11,6 +11,8 @@ from shardkv.limits import KIB, MIB
 WORDS_MAX: Final = 131_072
 LINE_BYTES_MAX: Final = 64 * KIB
 REQUEST_BYTES_MAX: Final = 16 * MIB
+SKIPPED_BYTES_MAX: Final = 512 * MIB
+"""Redis's limit on an argument. A longer one is a protocol error instead of being skipped."""
 UNAUTHENTICATED_WORDS_MAX: Final = 10
 UNAUTHENTICATED_BYTES_MAX: Final = 16 * KIB
 """Maximum argument size for a client that must authenticate and has not done so yet."""
@@ -28,6 +30,14 @@ _HEX: Final = b"0123456789abcdefABCDEF"
 
 class MalformedRequest(Exception):
     """The input is not a valid request, so nothing after it can be parsed."""
+
+
+class OversizedRequest(list[bytes]):
+    """Takes the place of a well-formed request that was skipped because it exceeds a limit."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__([b""])
+        self.why = why
 
 
 class Parser:
@@ -50,6 +60,8 @@ class Parser:
         self._words: list[bytes] = []
         self._left = 0  # Words of the request still to arrive.
         self._size = 0
+        self._oversized: OversizedRequest | None = None  # Set while a request is being skipped.
+        self._to_skip = 0  # Bytes of a skipped string still to arrive.
 
     @property
     def is_idle(self) -> bool:
@@ -67,6 +79,13 @@ class Parser:
         Raises:
             MalformedRequest: The input is invalid. Earlier requests have been appended.
         """
+        if self._to_skip:
+            if self._to_skip > len(data):
+                self._to_skip -= len(data)
+                return
+            data, self._to_skip = data[self._to_skip :], 0
+            self._left -= 1
+            self._end_oversized(requests)
         if self._missing > len(data):
             self._parts.append(data)
             self._parts_bytes += len(data)
@@ -87,9 +106,16 @@ class Parser:
                 self._keep(data[at:])
                 return
             at = after
+            if self._oversized is not None:
+                self._end_oversized(requests)
             if self._words and not self._left:
                 requests.append(self._words)
                 self._words, self._size = [], 0
+
+    def _end_oversized(self, requests: list[list[bytes]]) -> None:
+        if self._oversized is not None and not self._left:
+            requests.append(self._oversized)
+            self._oversized = None
 
     def _keep(self, rest: bytes) -> None:
         if self._missing:
@@ -114,11 +140,13 @@ class Parser:
                 raise MalformedRequest("invalid multibulk length")
             return -1
         count = _count(data[at + 1 : end])
-        if count is None or count > WORDS_MAX:
+        if count is None or count >= 2**31:
             raise MalformedRequest("invalid multibulk length")
         if self.is_strange and count > UNAUTHENTICATED_WORDS_MAX:
             self.stalled = "unauthenticated multibulk length"
             return -1
+        if count > WORDS_MAX:
+            self._oversized = OversizedRequest(f"it has more than {WORDS_MAX} arguments")
         self._left = max(count, 0)
         return end + 2
 
@@ -132,14 +160,19 @@ class Parser:
                 raise MalformedRequest("invalid bulk length")
             return -1
         length = _count(data[at + 1 : end])
-        if length is None or length < 0:
+        if length is None or not 0 <= length <= SKIPPED_BYTES_MAX:
             raise MalformedRequest("invalid bulk length")
         if self.is_strange and length > UNAUTHENTICATED_BYTES_MAX:
             self.stalled = "unauthenticated bulk length"
             return -1
         if self._size + length > REQUEST_BYTES_MAX:
-            raise MalformedRequest(f"request is longer than {REQUEST_BYTES_MAX} bytes")
+            self._oversized = OversizedRequest(f"it is longer than {REQUEST_BYTES_MAX} bytes")
+            self._words, self._size = [], 0
         after = end + 2 + length + 2
+        if self._oversized is not None:
+            self._to_skip = max(after - len(data), 0)
+            self._left -= not self._to_skip
+            return min(after, len(data))
         if after > len(data):
             self._missing = after - len(data)
             return -1

@@ -5,26 +5,38 @@ watches the keys of the channels that its clients subscribe to, using each clien
 A subscription is confirmed only after that watch has started, so every message published from then
 on is delivered.
 
+Many clients do not wait for that confirmation, so a subscription also *catches up*: it receives the
+messages that were stamped after its command was read, and that its watch has already passed.
+Invariant: the subscriber is added and those messages are selected in one step, so each message is
+either caught up or delivered by the watch, never both.
+
 Each *topic* (a channel or a pattern) receives messages from exactly one watch, its *source*.
 Several topics can share a source, and no topic receives a message twice.
 """
 
 import asyncio
-import re
-from collections import Counter
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from os.path import commonprefix
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Closed, NotAllowed, ShardKVError
 from shardkv.limits import MIB
 from shardkv.redis.data.matching import matcher
-from shardkv.redis.data.pubsub_messages import channel_of, message_key_prefix, prefix_of, text_of
+from shardkv.redis.data.pubsub_messages import (
+    channel_of,
+    message_key_prefix,
+    prefix_of,
+    published_at,
+    text_of,
+)
+from shardkv.redis.data.pubsub_registrations import Topic
 from shardkv.redis.data.replies import Encoded, ErrorReply, Push, Reply, encode
 from shardkv.redis.errors import error_reply_for
 from shardkv.redis.keyspace_commands import literal_prefix
+from shardkv.redis.subscriber_counts import GatewayTally, Registrar, Tally
 
 UNSENT_BYTES_MAX: Final = 32 * MIB
 """A subscriber is disconnected when it has more than this much unread output."""
@@ -41,6 +53,12 @@ Applications that wait for results often use one channel per result.
 """
 SOURCES_MAX: Final = 256
 """Maximum number of watches. Each is a pending call on a node, and a connection allows 1,024."""
+SKEW_SECONDS_MAX: Final = 0.1
+"""A message whose stamp is further in the future may be old, so it is not caught up."""
+CAUGHT_UP_AT_ONCE: Final = 32
+CONFIRMED_AT_ONCE: Final = 256
+"""Maximum number of pipelined subscription changes that wait for their registrations together."""
+NO_REPLY: Final = Encoded(b"", b"")
 SUBSCRIPTIONS: Final[Mapping[str, int]] = {
     "psubscribe": -2,
     "pubsub": -2,
@@ -60,87 +78,159 @@ def check_subscribed(name: str) -> None:
         )
 
 
-class Topic(NamedTuple):
-    name: bytes
-    is_pattern: bool
+class TimedRequest(list[bytes]):
+    """A `SUBSCRIBE` or `PSUBSCRIBE` request, and when it was read in seconds since the epoch."""
 
-    @property
-    def prefix(self) -> bytes:
-        """The key prefix of all the topic's messages."""
-        return (
-            message_key_prefix(literal_prefix(self.name))
-            if self.is_pattern
-            else prefix_of(self.name)
-        )
+    read_at = 0.0
 
 
-class SubscriberCounts:
-    """The number of subscribers to each topic on this gateway, across all users."""
+def time_subscriptions(requests: list[list[bytes]], clock: Callable[[], float]) -> None:
+    """Replace the requests that subscribe with `TimedRequest`s, since they may be queued."""
+    for at, words in enumerate(requests):
+        if len(words[0]) > 8 and words[0].lower() in (b"subscribe", b"psubscribe"):
+            timed = requests[at] = TimedRequest(words)
+            timed.read_at = clock()
 
-    def __init__(self) -> None:
-        self._channels: Counter[bytes] = Counter()
-        self._patterns: Counter[bytes] = Counter()
-        # There can be more patterns than `matcher` caches.
-        self._matchers: dict[bytes, re.Pattern[bytes]] = {}
 
-    def add(self, topic: Topic, count: int) -> None:
-        counts = self._patterns if topic.is_pattern else self._channels
-        counts[topic.name] += count
-        if topic.is_pattern and topic.name not in self._matchers:
-            self._matchers[topic.name] = matcher(topic.name)
-        if not counts[topic.name]:
-            del counts[topic.name]
-            if topic.is_pattern:
-                del self._matchers[topic.name]
+def _changes_subscriptions(words: Sequence[bytes]) -> bool:
+    name = words[0].decode("utf-8", "replace").lower() if words else ""
+    return name != "pubsub" and name in SUBSCRIPTIONS and len(words) >= -SUBSCRIPTIONS[name]
 
-    def matches(self, pattern: bytes, channel: bytes) -> bool:
-        """Return whether a channel matches a pattern, which must have a subscriber."""
-        return self._matchers[pattern].fullmatch(channel) is not None
 
-    def of(self, channel: bytes) -> int:
-        """Return the number of subscriptions that receive a message on this channel."""
-        return self._channels[channel] + sum(
-            [count for name, count in self._patterns.items() if self.matches(name, channel)]
-        )
+def _key_prefix(topic: Topic) -> bytes:
+    """Return the key prefix of all the topic's messages."""
+    if topic.is_pattern:
+        return message_key_prefix(literal_prefix(topic.name))
+    return prefix_of(topic.name)
 
 
 class Subscriber:
     """The subscriptions of one connection.
 
+    Confirmations are push messages, as in Redis, so `CLIENT REPLY` does not suppress them. They are
+    held until other gateways count the change, and the messages that follow are held behind them.
+
     Args:
         push: Sends a push message to the client.
         end: Sends a final reply and closes the connection.
+        clock: Returns seconds since the epoch.
     """
 
-    def __init__(self, push: Callable[[Reply], None], end: Callable[[Reply], None]) -> None:
-        self.push, self.end = push, end
+    def __init__(
+        self,
+        push: Callable[[Reply], None],
+        end: Callable[[Reply], None],
+        clock: Callable[[], float],
+    ) -> None:
+        self._send, self.end, self._clock = push, end, clock
         self.topics: dict[Topic, Channels] = {}
+        self._held: list[Encoded] | None = None
+        self._held_bytes = self._unconfirmed = 0
+        self._floor = -math.inf
+        self._left: dict[Topic, float] = {}  # When topics were unsubscribed, oldest first.
 
-    async def answer(self, channels: "Channels", name: str, args: Sequence[bytes]) -> Reply:
-        """Run one of the commands in `SUBSCRIPTIONS` and return its reply."""
-        if name == "pubsub":
-            return channels.described(args)
-        topics = [Topic(arg, name.startswith("p")) for arg in args]
-        word = name.encode()
-        told: list[Push] = []
-        if "un" not in name:
-            new = [topic for topic in dict.fromkeys(topics) if topic not in self.topics]
-            sources = await channels.watched(new)
-            for topic in topics:
-                if topic not in self.topics:
-                    channels.add(self, topic, sources[topic])
-                told.append(Push([word, topic.name, len(self.topics)]))
-        else:
-            for topic in topics or [t for t in self.topics if t.is_pattern == (name[0] == "p")]:
-                if topic in self.topics:
-                    self.topics[topic].remove(self, topic)
-                told.append(Push([word, topic.name, len(self.topics)]))
-        return _encoded(told or [Push([word, None, len(self.topics)])])
+    def barrier(self) -> None:
+        """Keep queued subscriptions from starting before now, when an earlier command finished."""
+        self._floor = self._clock()
+
+    def push(self, message: Encoded) -> None:
+        if self._held is None:
+            self._send(message)
+            return
+        self._held.append(message)
+        self._held_bytes += len(message.two)
+        if self._held_bytes > UNSENT_BYTES_MAX:
+            self._overflow()
+
+    async def answer(
+        self, channels: "Channels", words: Sequence[bytes], queued: Sequence[Sequence[bytes]]
+    ) -> Reply:
+        """Subscribe or unsubscribe.
+
+        Args:
+            queued: The connection's queue of later requests.
+        """
+        word = words[0].lower()
+        topics = [Topic(arg, word.startswith(b"p")) for arg in words[1:]]
+        try:
+            if b"un" in word:
+                self._unsubscribe(word, topics, may_return=bool(queued))
+            else:
+                read_at = words.read_at if isinstance(words, TimedRequest) else self._clock()
+                await self._subscribe(channels, word, topics, max(read_at, self._floor))
+        except (ErrorReply, ShardKVError):
+            await self._confirm(channels)
+            raise
+        self._unconfirmed += 1
+        has_more = bool(queued) and _changes_subscriptions(queued[0])
+        if not has_more or self._unconfirmed >= CONFIRMED_AT_ONCE:
+            await self._confirm(channels)
+        return NO_REPLY
 
     def leave(self) -> None:
         """Remove all subscriptions without notifying the client."""
         for topic, channels in [*self.topics.items()]:
             channels.remove(self, topic)
+        self.barrier()
+
+    def _hold(self) -> list[Encoded]:
+        if self._held is None:
+            self._held = []
+        return self._held
+
+    def _overflow(self) -> None:
+        self._hold().clear()
+        self._held_bytes = 0
+        self.leave()
+        self.end(ErrorReply("ERR too many messages arrived while subscribing; subscribe again"))
+
+    async def _confirm(self, channels: "Channels") -> None:
+        if self._held is None:
+            return
+        await channels.registrar.settled()
+        held, self._held = self._held, None
+        self._held_bytes = self._unconfirmed = 0
+        for message in held:
+            self._send(message)
+
+    def _unsubscribe(self, word: bytes, topics: Sequence[Topic], may_return: bool) -> None:
+        told = []
+        for topic in topics or [t for t in self.topics if t.is_pattern == word.startswith(b"p")]:
+            if topic in self.topics:
+                self.topics[topic].remove(self, topic)
+                if may_return:  # A queued SUBSCRIBE must not repeat what was delivered until now.
+                    self._left.pop(topic, None)
+                    self._left[topic] = self._clock()
+            told.append(Push([word, topic.name, len(self.topics)]))
+        if not may_return or len(self._left) > TOPICS_MAX:
+            self._left.clear()
+            self.barrier()
+        self._hold().append(_encoded(told or [Push([word, None, len(self.topics)])]))
+
+    async def _subscribe(
+        self, channels: "Channels", word: bytes, topics: Sequence[Topic], since: float
+    ) -> None:
+        while self._left and self._left[oldest := next(iter(self._left))] < since:
+            del self._left[oldest]
+        new = [topic for topic in dict.fromkeys(topics) if topic not in self.topics]
+        sources = await channels.watched(new)
+        told = []
+        for topic in topics:
+            if topic not in self.topics:
+                channels.add(self, topic, sources[topic])
+            told.append(Push([word, topic.name, len(self.topics)]))
+        missed = channels.passed({topic: self._left.get(topic, since) for topic in new})
+        held = self._hold()
+        at = len(held)
+        try:
+            told += await channels.fetch(missed)
+        except (ErrorReply, ShardKVError):
+            # Messages for the new topics are already held, so the command cannot simply fail.
+            held.clear()
+            self.leave()
+            self.end(ErrorReply("ERR the subscription has missed messages; subscribe again"))
+            raise
+        held.insert(at, _encoded(told))
 
 
 class _Source:
@@ -150,6 +240,8 @@ class _Source:
         self.prefix = prefix
         self.channels: dict[bytes, dict[Subscriber, None]] = {}
         self.patterns: dict[bytes, dict[Subscriber, None]] = {}
+        # The retained messages that the watch has passed, and when it did, oldest first.
+        self.passed: dict[bytes, float] = {}
         self.expected = 0  # The number of subscriptions being set up.
         self.begun = asyncio.Event()  # Set when the watch has started or failed.
         self.failure: ShardKVError | None = None
@@ -158,24 +250,37 @@ class _Source:
     def of(self, topic: Topic) -> dict[bytes, dict[Subscriber, None]]:
         return self.patterns if topic.is_pattern else self.channels
 
-    def tell(self, channel: bytes, text: bytes, audience: SubscriberCounts) -> None:
-        told = [(Push([b"message", channel, text]), [*self.channels.get(channel, ())])]
+    def passed_since(self, since: float) -> list[tuple[bytes, float]]:
+        """Return the key and time of each passed message that was published since then."""
+        found = []
+        for key, seen_at in reversed(self.passed.items()):
+            if seen_at < since:
+                break
+            at = published_at(key)
+            if at is not None and since <= at <= seen_at + SKEW_SECONDS_MAX:
+                found.append((key, at))
+        return found[::-1]
+
+    def tell(self, channel: bytes, text: bytes, audience: Tally) -> None:
+        told = [(_message(Topic(channel, False), channel, text), [*self.channels.get(channel, ())])]
         told += [
-            (Push([b"pmessage", pattern, channel, text]), [*subscribers])
+            (_message(Topic(pattern, True), channel, text), [*subscribers])
             for pattern, subscribers in self.patterns.items()
             if audience.matches(pattern, channel)
         ]
         for message, subscribers in told:
-            data = _encoded([message]) if subscribers else None
-            for subscriber in subscribers:
-                subscriber.push(data)
+            if subscribers:
+                data = _encoded([message])
+                for subscriber in subscribers:
+                    subscriber.push(data)
 
 
 class Channels:
     """The subscriptions of one user's clients, and the watches that feed them."""
 
-    def __init__(self, kv: Clerk, audience: SubscriberCounts) -> None:
-        self._kv, self._audience = kv, audience
+    def __init__(self, kv: Clerk, audience: GatewayTally, clock: Callable[[], float]) -> None:
+        self._kv, self._audience, self._clock = kv, audience, clock
+        self.registrar = Registrar(kv, audience)
         self._sources: dict[bytes, _Source] = {}
         self._topics: dict[Topic, _Source] = {}
         self._bytes = self._patterns = 0
@@ -220,39 +325,55 @@ class Channels:
             self._patterns += topic.is_pattern
         self._topics[topic].of(topic).setdefault(topic.name, {})[subscriber] = None
         subscriber.topics[topic] = self
-        self._audience.add(topic, 1)
+        self.registrar.add(topic, 1)
 
     def remove(self, subscriber: Subscriber, topic: Topic) -> None:
         source = self._topics[topic]
         subscribers = source.of(topic)[topic.name]
         del subscribers[subscriber], subscriber.topics[topic]
-        self._audience.add(topic, -1)
+        self.registrar.add(topic, -1)
         if not subscribers:
             del source.of(topic)[topic.name], self._topics[topic]
             self._bytes -= len(topic.name)
             self._patterns -= topic.is_pattern
             self._end_unused([source])
 
-    def described(self, args: Sequence[bytes]) -> Reply:
-        """Handle the `PUBSUB` command."""
-        word, rest = args[0].upper(), args[1:]
-        if word == b"CHANNELS" and len(rest) < 2:
-            matches = matcher(rest[0] if rest else b"*").fullmatch
-            return [name for name, is_pattern in self._topics if not is_pattern and matches(name)]
-        if word == b"NUMSUB":
-            return [each for name in rest for each in (name, self._count(Topic(name, False)))]
-        if word == b"NUMPAT" and not rest:
-            return self._patterns
-        raise ErrorReply(
-            "ERR PUBSUB supports only CHANNELS [pattern], NUMSUB [channel ...] and NUMPAT"
-        )
+    def passed(self, since: Mapping[Topic, float]) -> list[tuple[Topic, bytes]]:
+        """Return the keys of the messages since these times that the watches have passed."""
+        oldest = min(since.values(), default=math.inf)
+        recent: dict[_Source, list[tuple[bytes, float]]] = {}
+        found = []
+        for topic, start in since.items():
+            source = self._topics[topic]
+            if source not in recent:
+                recent[source] = source.passed_since(oldest)
+            for key, at in recent[source]:
+                channel = channel_of(key)
+                if at >= start and (
+                    self._audience.matches(topic.name, channel)
+                    if topic.is_pattern
+                    else channel == topic.name
+                ):
+                    found.append((topic, key))
+        return found
+
+    async def fetch(self, missed: Sequence[tuple[Topic, bytes]]) -> list[Push]:
+        """Read the messages that `passed` returned."""
+        found, size = [], 0
+        for at in range(0, len(missed), CAUGHT_UP_AT_ONCE):
+            some = missed[at : at + CAUGHT_UP_AT_ONCE]
+            values = await asyncio.gather(*[self._kv.get(key) for _, key in some])
+            for (topic, key), value in zip(some, values, strict=True):
+                if (text := text_of(value)) is not None:
+                    found.append(_message(topic, channel_of(key), text))
+                    size += len(key) + len(text)
+            if size > UNSENT_BYTES_MAX:
+                raise ErrorReply("ERR too many messages arrived while subscribing")
+        return found
 
     async def close(self) -> None:
         await cancel_and_wait(*self._tasks)
-
-    def _count(self, topic: Topic) -> int:
-        source = self._topics.get(topic)
-        return 0 if source is None else len(source.of(topic)[topic.name])
+        await self.registrar.close()
 
     def _check_room(self, topics: Sequence[Topic]) -> None:
         new = [topic for topic in topics if topic not in self._topics]
@@ -274,7 +395,7 @@ class Channels:
         """Return a watch that covers all messages of this topic. It may not have started yet."""
         if topic in self._topics:
             return self._topics[topic]
-        prefix = topic.prefix
+        prefix = _key_prefix(topic)
         for source in self._sources.values():
             # A wider watch that has not started yet may still be rejected.
             is_sure = may_widen or source.begun.is_set() or source.prefix == prefix
@@ -305,9 +426,17 @@ class Channels:
     async def _follow(self, source: _Source) -> None:
         try:
             async with self._kv.watch(source.prefix) as watch:
+                # The watch does not report what it found at its start. This later listing includes
+                # all of that, and possibly some messages that the watch will report.
+                keys = [row.key async for row in self._kv.list(source.prefix)]
+                passed = source.passed = dict.fromkeys(filter(published_at, keys), self._clock())
+                del keys
                 source.begun.set()
                 async for key, value, _ in watch:
-                    if (text := text_of(value)) is not None:
+                    if (text := text_of(value)) is None:
+                        passed.pop(key, None)
+                    elif key not in passed:
+                        passed[key] = self._clock()
                         source.tell(channel_of(key), text, self._audience)
             raise Closed()
         except ShardKVError as error:
@@ -321,6 +450,11 @@ class Channels:
         for subscriber in dict.fromkeys([each for some in heard for each in some]):
             subscriber.leave()
             subscriber.end(error_reply_for(source.failure))
+
+
+def _message(topic: Topic, channel: bytes, text: bytes) -> Push:
+    kind = [b"pmessage", topic.name] if topic.is_pattern else [b"message"]
+    return Push([*kind, channel, text])
 
 
 def _encoded(pushes: Sequence[Push]) -> Encoded:

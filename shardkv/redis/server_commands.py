@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from shardkv.access.table import ANYBODY
 from shardkv.limits import INTEGER_MAX, VALUE_BYTES_MAX
+from shardkv.redis.commands.key_positions import all_keys
 from shardkv.redis.commands.keys import database
 from shardkv.redis.commands.strings import SYNTAX, integer
 from shardkv.redis.commands.table import COMMANDS, Call, check_arity
@@ -13,6 +14,7 @@ from shardkv.redis.data.matching import matcher
 from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
 from shardkv.redis.errors import NO_AUTH
 from shardkv.redis.keyspace_commands import WHOLE
+from shardkv.redis.process_usage import cpu_fields, memory_fields
 from shardkv.redis.pubsub import SUBSCRIPTIONS
 from shardkv.version import __version__
 
@@ -225,7 +227,8 @@ def info(here: "Connection", args: Args) -> Reply:
             "blocked_clients": gateway.blocked,
         },
         "Memory": {
-            "used_memory": gateway.held_bytes,
+            **memory_fields(),
+            "mem_clients_normal": gateway.held_bytes + gateway.queued_bytes,
             "maxmemory": 0,
             "maxmemory_policy": "noeviction",
             "mem_allocator": "python",
@@ -241,9 +244,12 @@ def info(here: "Connection", args: Args) -> Reply:
             "total_error_replies": gateway.errors.total(),
             "expired_keys": 0,
             "evicted_keys": 0,
+            "keyspace_hits": gateway.accounts.lookups[True],
+            "keyspace_misses": gateway.accounts.lookups[False],
             "total_forks": 0,
         },
         "Replication": {"role": "master", "connected_slaves": 0},
+        "CPU": cpu_fields(),
         "Cluster": {"cluster_enabled": 0},
         "Errorstats": {f"errorstat_{word}": f"count={n}" for word, n in gateway.errors.items()},
         "Commandstats": {f"cmdstat_{name}": f"calls={n}" for name, n in gateway.commands.items()},
@@ -365,7 +371,7 @@ def _keys(words: Args) -> Reply:
     if name not in COMMANDS:
         raise ErrorReply("ERR Invalid command specified")
     check_arity(name, COMMANDS[name].arity, len(words))
-    if found := list(Call(name, words[1:]).named()):
+    if found := all_keys(Call(name, words[1:])):
         return found
     raise ErrorReply("ERR The command has no key arguments")
 

@@ -156,6 +156,24 @@ def test_a_prefix_may_have_a_tag_or_lie_in_another_database(door: Door) -> None:
         assert own.pipeline(transaction=False).select(1).set("one/a", 1).execute() == [True] * 2
 
 
+def test_subscribers_on_another_gateway_are_counted_within_permissions(door: Door) -> None:
+    with (
+        gateway(door.cluster, door.files) as far,
+        far.user("listener", "--write", "chat/", "--write", "pay/", "--read", "ro/") as listener,
+        door.user("speaker", "--write", "chat/", "--write", "ro/") as speaker,
+        listener.pubsub() as hears,
+    ):
+        hears.subscribe("chat/a", "pay/a", "ro/a")
+        hears.psubscribe("chat/*", "pay/*")
+        assert [hears.get_message(timeout=None)["data"] for _ in range(5)] == [1, 2, 3, 4, 5]
+
+        assert speaker.pubsub_channels() == [b"chat/a"] and speaker.pubsub_numpat() == 1
+        assert dict(speaker.pubsub_numsub("chat/a", "pay/a")) == {b"chat/a": 1, b"pay/a": 0}
+        assert speaker.publish("ro/a", "uncounted") == 0
+        assert hears.get_message(timeout=None)["data"] == b"uncounted"
+        assert speaker.publish("chat/a", "x") == 2
+
+
 def test_wrong_passwords_are_slowed_and_tokens_are_not(door: Door) -> None:
     with door.user("ada", "--write-all") as by_token:
         door.operate("user", "password", "ada", stdin=f"{PASSWORD}\n{PASSWORD}\n".encode())

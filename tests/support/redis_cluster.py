@@ -115,6 +115,7 @@ class World:
         time = asyncio.get_running_loop().time
         rng = Random(len(self.gateways))
         gateway = Gateway(NoAuthStore(clerk), lambda: 1_700_000_000 + time(), rng)
+        gateway.timer = time
         await gateway.accounts.look()
         self.gateways.append(gateway)
 

@@ -7,6 +7,7 @@ does after a leader election, gives the same order. The cluster authorizes acces
 if it were the channel's name.
 """
 
+import re
 from random import Random
 from typing import Final
 
@@ -21,6 +22,7 @@ A watch can wait 17 seconds for a leader whose machine has stopped responding.
 """
 CHANNEL_BYTES_MAX: Final = KEY_BYTES_MAX - 64
 _FORMAT: Final = b"\x01"
+_STAMP: Final = re.compile(rb"\}([0-9a-f]{14})[0-9a-f]{16}")
 
 
 def message_key_prefix(text: bytes) -> bytes:
@@ -40,6 +42,12 @@ def prefix_of(channel: bytes) -> bytes:
 def channel_of(key: bytes) -> bytes:
     """Return the channel of a message key, or of a prefix from `prefix_of`."""
     return key[len(MESSAGES) : key.rfind(b"}")].removeprefix(b"\0")
+
+
+def published_at(key: bytes) -> float | None:
+    """Return a message's time in seconds since the epoch, or None for any other key."""
+    stamp = _STAMP.fullmatch(key[-31:])
+    return None if stamp is None else int(stamp[1], 16) / 1_000_000
 
 
 def stored(text: bytes) -> bytes:

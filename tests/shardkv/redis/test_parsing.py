@@ -4,8 +4,7 @@ import pytest
 
 from shardkv.redis.parsing import (
     LINE_BYTES_MAX,
-    REQUEST_BYTES_MAX,
-    WORDS_MAX,
+    SKIPPED_BYTES_MAX,
     MalformedRequest,
     Parser,
     split,
@@ -40,12 +39,11 @@ def test_requests_are_the_same_however_they_are_cut(size: int) -> None:
     ("data", "why"),
     [
         (b"*x\r\n", "multibulk"),
-        (b"*%d\r\n" % (WORDS_MAX + 1), "multibulk"),
+        (b"*%d\r\n" % 2**31, "multibulk"),
         (b"*1" * 40, "multibulk"),
         (b"*1\r\n:1\r\n", "expected '\\$', got ':'"),
         (b"*1\r\n$-1\r\n", "bulk length"),
-        (b"*1\r\n$%d\r\n" % (REQUEST_BYTES_MAX + 1), "longer"),
-        (b"*2\r\n$5\r\nhello\r\n$%d\r\n" % (REQUEST_BYTES_MAX - 4), "longer"),
+        (b"*1\r\n$%d\r\n" % (SKIPPED_BYTES_MAX + 1), "bulk length"),
         (b"x" * (LINE_BYTES_MAX + 1), "too big inline"),
         (b"get 'a\r\n", "unbalanced"),
         (b"get 'a'b\r\n", "unbalanced"),

@@ -28,7 +28,7 @@ async def test_subscribers_hear_what_is_published_from_then_on(world: World) -> 
     ]  # fmt: skip
     assert await two.ask("HELLO 3", "PSUBSCRIBE n?ws*") == ("psubscribe", "n?ws*", 1)
 
-    assert await far.ask("PUBLISH news}x a") == 0
+    assert await far.ask("PUBLISH news}x a") == 1
     assert await two.next() == ("pmessage", "n?ws*", "news}x", "a")
     assert await near.ask("SELECT 3", "PUBLISH news b") == 2
     assert await one.next() == ["message", "news", "b"]
@@ -60,7 +60,7 @@ async def test_a_message_of_a_transaction_comes_with_its_writes_or_not_at_all(wo
     await tells.ask("WATCH result")
     await world.kv.put("result", "other")
     assert await tells.ask("MULTI", "SET result 1", "PUBLISH done lost", "EXEC") is None
-    assert await tells.ask("MULTI", "SET result 2", "PUBLISH done 2", "EXEC") == ["OK", 0]
+    assert await tells.ask("MULTI", "SET result 2", "PUBLISH done 2", "EXEC") == ["OK", 1]
 
     assert await hears.next() == ["message", "done", "2"]
     assert await world.client().ask("GET result") == "2"

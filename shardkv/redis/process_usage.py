@@ -1,0 +1,35 @@
+"""The memory and CPU time of the gateway's process, as fields of `INFO`."""
+
+import resource
+import sys
+from pathlib import Path
+
+
+def memory_fields() -> dict[str, object]:
+    """Report the resident set size. The data is on the nodes, so none of it is included."""
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    peak *= 1 if sys.platform == "darwin" else 1024
+    try:
+        resident = int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
+    except OSError:  # Without /proc, only the peak is known.
+        resident = peak
+    sizes = {
+        "used_memory": resident,
+        "used_memory_rss": resident,
+        "used_memory_peak": max(peak, resident),
+    }
+    fields: dict[str, object] = {}
+    for name, size in sizes.items():
+        fields |= {name: size, f"{name}_human": f"{size / 2**20:.2f}M"}
+    # Python does not report its allocations, so the used memory is the resident memory.
+    return fields | {"mem_fragmentation_ratio": "1.00"}
+
+
+def cpu_fields() -> dict[str, object]:
+    """Report CPU seconds. Script workers count as children once they have exited."""
+    fields: dict[str, object] = {}
+    for suffix, who in (("", resource.RUSAGE_SELF), ("_children", resource.RUSAGE_CHILDREN)):
+        usage = resource.getrusage(who)
+        fields[f"used_cpu_sys{suffix}"] = f"{usage.ru_stime:.6f}"
+        fields[f"used_cpu_user{suffix}"] = f"{usage.ru_utime:.6f}"
+    return fields
