@@ -53,7 +53,7 @@ class ContentionBackoff:
         return max(max(ends) - self._clock(), 0.0) if ends else 0.0
 
     def won(self, names: Iterable[bytes], begun: float) -> None:
-        """Record a successful commit to these keys that was sent at `begun`."""
+        """Record a successful commit to these keys whose attempt started at `begun`."""
         self.commits += 1
         now = self._clock()
         for name in names:

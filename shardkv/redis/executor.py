@@ -42,6 +42,7 @@ from shardkv.redis.data.rows import (
     Rows,
     RunResult,
     SegmentMissing,
+    is_loaded,
     store_key,
 )
 from shardkv.redis.data.segments import is_segment_key, parse_segment_key
@@ -134,10 +135,13 @@ class CommandExecutor:
         trials, knocked = self._kv.trials(None), self._time()
         unsure = self._cached_rows(calls) if not watched else {}
         has_run = False
+        found_before: list[bytes] = []  # The keys that scripts used in the previous attempt.
         try:
             while True:
                 seen.update(unsure)
-                await self._read(keys_to_read(calls, seen), seen, trials)
+                attempted = self._time()
+                wanted = dict.fromkeys([*keys_to_read(calls, seen), *found_before])
+                await self._read(wanted, seen, trials)
                 await self._read(_channels_to_count(calls, seen), seen, trials)
                 if any(call.name in SCRIPTS for call in calls):
                     started = self._time()
@@ -176,12 +180,16 @@ class CommandExecutor:
                         self.remembered.keep_all(rows.left(writes, versions), rows.now)
                     self._collect_segments(writes, later)
                     names = _contended((), writes)
-                    self.pace.won(names, begun)
+                    # A competing script needs time for its reads and its run as well.
+                    self.pace.won(names, attempted if has_run else begun)
                     self.on_commit(names)
                     self._count_lookups(calls, seen)
                     return answers
                 if watched and lost in watched:
                     return None
+                if has_run:
+                    used = _contended(checks, writes)
+                    found_before = [name for name in used if is_loaded(seen.get(name))]
                 seen = {
                     name: row for name, row in seen.items() if row.data and is_segment_key(name)
                 }

@@ -184,3 +184,22 @@ async def test_a_worker_does_not_reuse_a_value_that_was_never_committed() -> Non
         assert [told((await run(stored)).answers[0]) for _ in range(3)] == ["2"] * 3
     finally:
         await user.close()
+
+
+@in_loop
+async def test_a_retry_reads_the_discovered_keys_in_advance(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, requests: list[RowRequest]
+) -> None:
+    async with opened(tmp_path) as (kv, batcher):
+        load = ScriptRows.load
+
+        async def then_write(source: ScriptRows, request: RowRequest) -> Any:
+            rows = await load(source, request)
+            await kv.put(request.needed[0], "5")
+            return rows
+
+        monkeypatch.setattr(ScriptRows, "load", then_write)
+        text = "return redis.call('INCR', 'a') + redis.call('INCR', 'b')"
+
+        assert await reply(batcher, script(text)) == "12"
+        assert [request.needed for request in requests] == [[b"a"], [b"b"]]
