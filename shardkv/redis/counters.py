@@ -13,6 +13,7 @@ gateways that share a counter never conflict.
 
 from collections import Counter
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from shardkv.client.clerk import Clerk
 from shardkv.errors import NotANumber, ShardKVError, VersionMismatch
@@ -36,7 +37,7 @@ class Counters:
 
     def __init__(self, kv: Clerk) -> None:
         self._kv = kv
-        # Keyed by hash to bound the memory. A collision only yields a version that is wrong.
+        # Keyed by checksum to bound the memory. A collision only yields a version that is wrong.
         self._known: dict[int, _LastSum] = {}
         self._adding: Counter[bytes] = Counter()
 
@@ -46,7 +47,7 @@ class Counters:
         Raises:
             NotANumber: Redis would not accept the value, or the sum overflows.
         """
-        trials, slot = self._kv.trials(None), hash(name)
+        trials, slot = self._kv.trials(None), crc32(name)
         last = self._known.get(slot)
         is_shared = last is not None and last.is_shared
         if name not in self._adding:
@@ -79,10 +80,10 @@ class Counters:
         done = await self._kv.txn((), [Add(name, number, if_version, KEEP)], timeout=seconds)
         (version,), (total,) = done
         assert total is not None, "the result of an addition includes the sum"
-        expected = self._known.pop(hash(name), None)
+        expected = self._known.pop(crc32(name), None)
         if if_version is not None and expected is not None:
             version = max(version, expected.version)  # Later additions are in flight.
-        self._known[hash(name)] = _LastSum(version, is_shared)
+        self._known[crc32(name)] = _LastSum(version, is_shared)
         if len(self._known) > KNOWN_MAX:
             del self._known[next(iter(self._known))]
         return total
