@@ -112,6 +112,7 @@ if TYPE_CHECKING:
     from shardkv.client.recipes.files import Files
     from shardkv.client.recipes.leases import Lease
     from shardkv.client.recipes.locks import Lock
+    from shardkv.client.txn.large import LargeTransactions
     from shardkv.client.txn.ttl_client import FineTtlClient, TtlClient
     from shardkv.client.usage_reports import HotReport, UsageReport
     from shardkv.client.views.async_view import View
@@ -218,7 +219,7 @@ class Clerk:
         """Queues in which this client's transaction functions wait for contended keys."""
         # Each of these is created on first use.
         self._transactions: Transactions | None = None
-        self._large: Transactions | None = None
+        self._large: LargeTransactions | None = None
         self._ttl: TtlClient | None = None
         self._fine_ttl: FineTtlClient | None = None
         self._range_deletes: RangeDeletes | None = None
@@ -1738,7 +1739,26 @@ class Clerk:
             self._transactions = self._operations.sibling_engine(Transactions)
         return self._transactions
 
-    def _large_transactions(self) -> Transactions:
+    async def read_locked(
+        self,
+        exists: Mapping[bytes, bool],
+        read: Callable[[], Awaitable[object]],
+        *,
+        timeout: float | None = None,
+    ) -> None:
+        """Call `read` while no client can write these keys. It may be called more than once.
+
+        Args:
+            exists: The keys, and whether each is expected to exist.
+
+        Raises:
+            CheckFailed: An expectation was wrong. Other errors are as for `txn`.
+        """
+        checks = [Check(CheckKind.VERSION, key, None if it else 0) for key, it in exists.items()]
+        pending = transaction(self._loop.create_future(), checks, ())
+        await self._large_transactions().commit(pending, timeout, read)
+
+    def _large_transactions(self) -> "LargeTransactions":
         """Return the engine for transactions that do not fit in one command."""
         self._operations.expect_open()
         if self._large is None:

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
 from shardkv.errors import InvalidArgument, NotAllowed
-from shardkv.limits import KIB
+from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.blocking import keys_of
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
@@ -88,10 +88,13 @@ class CommandBatcher:
         self, calls: Sequence[Call], watched: Mapping[bytes, int] | None = None
     ) -> list[Reply] | None:
         """See `CommandExecutor.run`."""
-        if watched:  # A changed key would fail the whole round.
-            return await self.runner.run(calls, watched)
         request = Request(calls, is_whole=watched is not None)
         writes = request.has_scripts or any(call.command.flags == "write" for call in calls)
+        limit = LARGE_TRANSACTION_OPERATIONS_MAX
+        if len(request.names) > limit and (writes or request.is_whole):
+            raise ErrorReply(f"ERR transaction too large: the limit is {limit} keys")
+        if watched:  # A changed key would fail the whole round.
+            return await self.runner.run(calls, watched)
         if not request.names or (len(request.names) > 1 and not writes):
             return await self.runner.run(calls, watched)
         return await self.join(request)

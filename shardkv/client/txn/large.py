@@ -16,7 +16,7 @@ In addition to the invariants of `coordinator.py` and `statemachine/two_phase_co
   commands run between waves.
 """
 
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from raft.types import GroupId
@@ -24,6 +24,7 @@ from shardctrler.types import ShardId
 from shardkv.client.txn.coordinator import (
     FINISH_SECONDS,
     AllocatedId,
+    Await,
     FinishAll,
     Forgettable,
     Step,
@@ -164,6 +165,26 @@ class LargeCoordinator(WaitingCoordinator):
         return TransactionTooLong(length, scope=scope)
 
 
+class LockedRead(LargeCoordinator):
+    """Calls `read` while all pieces are prepared.
+
+    The `Commit` fails if a leader has released any lock in the meantime, and `read` is then called
+    again.
+    """
+
+    def __init__(
+        self, pieces: Sequence[ShardPart], read: Callable[[], Awaitable[object]], **more: Any
+    ) -> None:
+        super().__init__(pieces, (), **more)
+        self._read = read
+
+    def _look(
+        self, here: Sequence[ShardPart]
+    ) -> "Generator[Step, Any, Sequence[ShardPart] | ShardKVError]":
+        outcome = yield Await(self._read)
+        return outcome if isinstance(outcome, ShardKVError) else here
+
+
 class LargeTransactions(Transactions):
     """The engine for large transactions. Its links are separate, so small ones never wait."""
 
@@ -173,16 +194,25 @@ class LargeTransactions(Transactions):
         if self._tracer is not None and pending not in self._contexts:
             with self._tracer.span(pending, self._contexts):
                 return await self.transact(pending, timeout)
+        return await self.commit(pending, timeout, None)
+
+    async def commit(
+        self,
+        pending: TransactionPending,
+        timeout: object,
+        read: Callable[[], Awaitable[object]] | None,
+    ) -> Done:
+        """Run a transaction in pieces. If `read` is given, call it while the keys are locked."""
         seconds = self.seconds(timeout)
         deadline = self._loop.time() + seconds
         pending.shard = pending.place(await self.routing(seconds))
         if self._closed:
             raise Unavailable("the client was closed: nothing was done")
-        coordinator = LargeCoordinator(
-            [piece for share in pending.shares for piece in cut(share)],
-            pending.writes,
-            clock=self._loop.time,
-            deadline=deadline,
-            rng=self._rng,
+        pieces = [piece for share in pending.shares for piece in cut(share)]
+        more: dict[str, Any] = {"clock": self._loop.time, "deadline": deadline, "rng": self._rng}
+        coordinator = (
+            LargeCoordinator(pieces, pending.writes, **more)
+            if read is None
+            else LockedRead(pieces, read, **more)
         )
         return await self._coordination().transact(coordinator, pending.marks, pending.size)

@@ -34,6 +34,7 @@ NOT_OFFERED = {
     ),
     *("near_row_of", "put_newly", "txn_at", "prolong", "give_life", "shards_of", "config"),
     *("asked", "asked_life", "asked_put"),  # for the Redis gateway, whose clerks are its users'
+    "read_locked",  # also for the Redis gateway
     *("engine", "engine_for", "remember", "watches_reads"),  # for `CallingThread`
     *("compact", "compacts_with"),  # for an embedded store
     # These use the caller's file system.

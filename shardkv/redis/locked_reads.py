@@ -1,0 +1,57 @@
+"""Snapshots for read-only transactions that are too large to validate optimistically.
+
+Reading thousands of keys takes long enough that a frequently written one changes every time. After
+one failed validation, the executor therefore reads them while writers are locked out. The rows are
+then from a single instant during the transaction, and a run that uses only them needs no commit.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+
+from shardkv.client.clerk import Clerk
+from shardkv.client.engine.arguments import octets
+from shardkv.errors import CheckFailed, OutcomeUnknown
+from shardkv.redis.data.replies import ErrorReply
+from shardkv.redis.data.rows import ReadRow
+from shardkv.transactions import Version
+
+
+async def read_locked(
+    kv: Clerk,
+    checks: Sequence[Version],
+    read: Callable[[Sequence[bytes], dict[bytes, ReadRow]], Awaitable[None]],
+    seconds: float,
+) -> dict[bytes, ReadRow]:
+    """Read the keys of these checks at one instant. Return no rows if that failed.
+
+    It fails if a key was created or deleted since the checks were made.
+
+    Args:
+        read: Reads keys into a dictionary.
+
+    Raises:
+        ErrorReply: `read` raised it.
+    """
+    exists = {octets(key, "key"): version != 0 for key, version in checks}
+    rows: dict[bytes, ReadRow] = {}
+    refusals: list[ErrorReply] = []
+
+    async def attempt() -> None:
+        rows.clear()
+        try:
+            await read(list(exists), rows)
+        except ErrorReply as refusal:  # The coordinator must still release the locks.
+            refusals.append(refusal)
+
+    with suppress(CheckFailed, OutcomeUnknown):  # Nothing is written, whatever the outcome.
+        await kv.read_locked(exists, attempt, timeout=seconds)
+        if refusals:
+            raise refusals[0]
+        return rows
+    return {}
+
+
+def are_covered(checks: Sequence[Version], rows: Mapping[bytes, ReadRow]) -> bool:
+    """Return whether all checks held at the instant at which `read_locked` read these rows."""
+    found = [(rows.get(octets(key, "key")), version) for key, version in checks]
+    return all(row is not None and row.version == version for row, version in found)
