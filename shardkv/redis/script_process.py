@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from shardkv.limits import MIB, TRANSACTION_OPERATIONS_MAX
+from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, MIB
 from shardkv.redis.commands import lua  # Import eagerly, so that startup fails if Lua is missing.
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow, Rows, RunResult
@@ -95,7 +95,7 @@ class ScriptRun:
         return encoded
 
     def _load(self, names: Sequence[bytes]) -> None:
-        used, limit = self._rows.used, TRANSACTION_OPERATIONS_MAX
+        used, limit = self._rows.used, LARGE_TRANSACTION_OPERATIONS_MAX
         if (
             len(used) >= limit
             and len({n for n in (*used, *names) if not is_segment_key(n)}) > limit

@@ -19,6 +19,7 @@ from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.transactions import Add, Version
 from shardkv.types import DONE, LOCKED, Answer, Append, Put
 from simulator.cluster import SimCluster
+from tests.simulation.test_backup_transactions import taken
 from tests.simulation.test_range_delete import disrupt
 from tests.simulation.test_transactions import transferred, unlocked
 from tests.support.older_nodes import run_as_older
@@ -76,6 +77,12 @@ def test_rival_writers_are_atomic_while_shards_move_and_leaders_die(seed: int) -
         cluster.observer.finish()
 
     run(main(), seed=f"large {seed}")
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("tiny_pieces")
+def test_a_backup_has_all_pieces_of_a_transaction_or_none() -> None:
+    assert taken(0, backups=3) >= 1
 
 
 def abandoned_at(step: str) -> tuple[bytes | None, float]:

@@ -18,7 +18,7 @@ from shardkv.errors import (
 )
 from shardkv.protocol import transaction_codec, two_phase_codec
 from shardkv.protocol.command_codec import decode
-from shardkv.protocol.kv import KV_2, KV_3, BadFrame, decode_frame, encode_frame
+from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, BadFrame, decode_frame, encode_frame
 
 CHECK = [1, b"k", None]
 WRITE = [1, b"k", b"v", None, None]
@@ -27,6 +27,8 @@ WITHIN: list[Any] = [2, 31, 9, 1, 4, 2, [PART, [3, [], [WRITE]]], [], None]
 PREPARE: list[Any] = [3, 30, 3, 1, 4, 2, [9, 7, 5, 1], [CHECK], [WRITE]]
 COMMIT: list[Any] = [3, 31, 9, 1, 4, 2, [PART], [3, 12], None]
 NAMED: list[Any] = [3, 31, 9, 1, 4, 2, [PART], [], [b"t" * 16]]
+PIECE: list[Any] = [6, *PREPARE[1:]]
+LARGE: list[Any] = [6, 31, 9, 7, 5, 1, [], [3, 9], None]
 FINISH: list[Any] = [3, 32, 3, [9, 7, 5], True]
 SETTLE: list[Any] = [3, 33, 9, 7, 5, 1]
 FORGET: list[Any] = [3, 34, 9, [[9, 7, 5], [9, 7, 6]]]
@@ -66,6 +68,11 @@ def changed(fields: list[Any], at: int, value: Any) -> list[Any]:
         pytest.param(changed(WITHIN, 0, 3), BadCommand, id="in a newer format than it needs"),
         pytest.param(changed(WITHIN, 6, [[3, [], [WRITE]], PART]), BadCommand, id="home not first"),
         pytest.param(changed(COMMIT, 6, []), TransactionCount, id="nothing in the home"),
+        pytest.param(changed(PIECE, 7, [CHECK] * 512), TransactionCount, id="a piece of 513"),
+        pytest.param(changed(LARGE, 6, [PART]), BadCommand, id="a large commit with a part"),
+        pytest.param(changed(LARGE, 7, [3]), BadCommand, id="a large commit without its home"),
+        pytest.param(changed(LARGE, 7, [9, 3]), BadCommand, id="participants that descend"),
+        pytest.param(changed(LARGE, 8, [b"t" * 16]), BadCommand, id="a large commit with a name"),
         pytest.param(changed(COMMIT, 7, [12, 3]), BadCommand, id="others that descend"),
         pytest.param(changed(COMMIT, 7, [3, 3]), BadCommand, id="another shard twice"),
         pytest.param(changed(COMMIT, 7, [9]), BadCommand, id="the home among the others"),
@@ -148,3 +155,14 @@ def test_the_short_way_reads_as_the_long_one(
 
     assert short == [said(data) for data in samples]
     assert len(set(map(repr, short))) > 20
+
+
+@pytest.mark.parametrize("fields", [PIECE, LARGE])
+def test_format_6_round_trips_and_needs_its_own_method(fields: list[Any]) -> None:
+    data = msgpack.packb(fields)
+    frame = encode_frame(GroupId(1), 0, [data])
+
+    assert encode(decode(data)) == data
+    assert len(decode_frame(frame, KV_6).operations) == 1
+    with pytest.raises(BadFrame, match=KV_6):
+        decode_frame(frame, KV_4)

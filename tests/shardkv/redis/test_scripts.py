@@ -181,7 +181,10 @@ def test_a_script_ends_whatever_keys_it_makes_up(tmp_path: Path) -> None:
                 "math.random()",
             ):
                 assert await wire.ask("EVAL", f"return redis.call('INCR', {key})", "0") == 1
-            endless = "for n = 1, 1e9 do redis.call('GET', n) end"
+            endless = (
+                "for n = 0, 1e9, 1000 do local keys = {} for i = 1, 1000 do keys[i] = n + i end "
+                "redis.call('MGET', unpack(keys)) end"
+            )
             assert is_error(await wire.ask("EVAL", endless, "0"), "ERR transaction too large")
 
     asyncio.run(use())
