@@ -26,7 +26,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import RetryPolicy, next_turn
 from shardkv.errors import CheckFailed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
-from shardkv.limits import MIB, TRANSACTION_OPERATIONS_MAX
+from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, MIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.redis import segment_gc
 from shardkv.redis.commands.blocking import WouldBlock
 from shardkv.redis.commands.table import Call
@@ -47,6 +47,7 @@ from shardkv.redis.data.rows import (
 )
 from shardkv.redis.data.segments import is_segment_key, parse_segment_key
 from shardkv.redis.data.values import Segment
+from shardkv.redis.locked_reads import holds, read_locked
 from shardkv.redis.script_rows import ScriptRows, version_checks
 from shardkv.redis.scripts import SCRIPTS, Scripts
 from shardkv.redis.segment_staging import stage
@@ -135,22 +136,16 @@ class CommandExecutor:
         trials, knocked = self._kv.trials(None), self._time()
         unsure = self._cached_rows(calls) if not watched else {}
         has_run = False
+        snapshot: dict[bytes, ReadRow] = {}
         found_before: list[bytes] = []  # The keys that scripts used in the previous attempt.
         try:
             while True:
                 seen.update(unsure)
                 attempted = self._time()
-                wanted = dict.fromkeys([*keys_to_read(calls, seen), *found_before])
-                await self._read(wanted, seen, trials)
-                await self._read(_channels_to_count(calls, seen), seen, trials)
-                if any(call.name in SCRIPTS for call in calls):
-                    started = self._time()
-                    ran, refusal = await self._run_scripts(calls, seen, watched)
-                    if not has_run:  # Scripts have their own time limit, but retries do not.
-                        trials.extend(self._time() - started)
-                    has_run = True
-                else:
-                    ran, refusal = self._ran(calls, seen, watched)
+                wanted = [name for name in found_before if name not in snapshot]
+                await self._read(dict.fromkeys([*keys_to_read(calls, seen), *wanted]), seen, trials)
+                ran, refusal = await self._run_once(calls, seen, watched, trials, has_run)
+                has_run = has_run or any(call.name in SCRIPTS for call in calls)
                 if ran.missing:
                     await self._read(ran.missing, seen, trials)
                     continue
@@ -164,7 +159,8 @@ class CommandExecutor:
                     self.remembered.keep_all(unsure, 0.0)
                     unsure = {}
                     continue
-                if not (checks or writes) or not (writes or watched is not None or ran.is_whole):
+                is_whole = watched is not None or ran.is_whole
+                if not writes and refusal is None and (not is_whole or holds(checks, snapshot)):
                     if rows is not None:
                         self.remembered.keep_all(rows.read, rows.now)
                     self._count_lookups(calls, seen)
@@ -176,32 +172,65 @@ class CommandExecutor:
                 if versions is not None:
                     if refusal is not None:
                         raise refusal
-                    if rows is not None:
-                        self.remembered.keep_all(rows.left(writes, versions), rows.now)
-                    self._collect_segments(writes, later)
-                    names = _contended((), writes)
-                    # A competing script needs time for its reads and its run as well.
-                    self.pace.won(names, attempted if has_run else begun)
-                    self.on_commit(names)
+                    since = attempted if has_run else begun  # A rival script must also rerun.
+                    self._after_commit(rows, writes, later, versions, since)
                     self._count_lookups(calls, seen)
                     return answers
                 if watched and lost in watched:
                     return None
-                if has_run:
-                    used = _contended(checks, writes)
-                    found_before = [name for name in used if is_loaded(seen.get(name))]
-                seen = {
-                    name: row for name, row in seen.items() if row.data and is_segment_key(name)
-                }
-                unsure = {}
+                used = _contended(checks, writes)
+                found_before = [name for name in used if has_run and is_loaded(seen.get(name))]
+                seen, unsure, snapshot = _segments_in(seen), {}, {}
+                if lost and not writes and len(checks) > TRANSACTION_OPERATIONS_MAX:
+                    snapshot = await read_locked(self._kv, checks, self._read, trials)
+                    seen.update(snapshot)
+                    continue  # Commands that arrived since must not read from this snapshot.
                 if lost and writes and self._time() - knocked > KNOCK_SECONDS:
                     await self._bump_version(lost, trials)
                     knocked = self._time()
                 else:
-                    await self._back_off(_contended(checks, writes), trials, self._time() - begun)
+                    await self._back_off(used, trials, self._time() - begun)
                 calls = calls if anew is None else anew()
         finally:
             self._kv.turns.leave(trials.turn)
+
+    async def _run_once(
+        self,
+        calls: Sequence[Call],
+        seen: dict[bytes, ReadRow],
+        watched: Mapping[bytes, int] | None,
+        trials: RetryPolicy,
+        is_retry: bool,
+    ) -> tuple[RunResult, ErrorReply | None]:
+        """Run the commands on these rows. See `_run_scripts` for the result."""
+        await self._read(_channels_to_count(calls, seen), seen, trials)
+        if not any(call.name in SCRIPTS for call in calls):
+            return self._ran(calls, seen, watched)
+        started = self._time()
+        result = await self._run_scripts(calls, seen, watched)
+        if not is_retry:  # Scripts have their own time limit, but retries do not.
+            trials.extend(self._time() - started)
+        return result
+
+    def _after_commit(
+        self,
+        rows: Rows | None,
+        writes: Sequence[Written],
+        dropped: Sequence[bytes],
+        versions: Sequence[int],
+        since: float,
+    ) -> None:
+        """Cache the written values, collect segments and report the keys.
+
+        Args:
+            since: When the work began that a competing gateway would have to repeat.
+        """
+        if rows is not None:
+            self.remembered.keep_all(rows.left(writes, versions), rows.now)
+        self._collect_segments(writes, dropped)
+        names = _contended((), writes)
+        self.pace.won(names, since)
+        self.on_commit(names)
 
     def _collect_segments(self, writes: Sequence[Written], dropped: Sequence[bytes]) -> None:
         """Delete the segments that a commit left behind.
@@ -307,7 +336,7 @@ class CommandExecutor:
         except ErrorReply as refusal:
             if is_batch:  # The commands are retried separately, so no client sees this error.
                 raise
-            checks = version_checks(seen)[:TRANSACTION_OPERATIONS_MAX]
+            checks = version_checks(seen)[:LARGE_TRANSACTION_OPERATIONS_MAX]
             if not checks:
                 raise
             return RunResult([], is_whole=True, checks=checks), refusal
@@ -550,6 +579,11 @@ def _was_created(watched: Mapping[bytes, int], seen: Mapping[bytes, ReadRow]) ->
     derived from the temporary value would be committed.
     """
     return any(not version and seen.get(name, UNREAD).version for name, version in watched.items())
+
+
+def _segments_in(seen: Mapping[bytes, ReadRow]) -> dict[bytes, ReadRow]:
+    """Return the rows that stay valid after a conflict, because segments never change."""
+    return {name: row for name, row in seen.items() if row.data and is_segment_key(name)}
 
 
 def _contended(checks: Sequence[Version], writes: Sequence[Written]) -> list[bytes]:

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import octets
+from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import CheckFailed, OutcomeUnknown
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow
@@ -19,8 +20,8 @@ from shardkv.transactions import Version
 async def read_locked(
     kv: Clerk,
     checks: Sequence[Version],
-    read: Callable[[Sequence[bytes], dict[bytes, ReadRow]], Awaitable[None]],
-    seconds: float,
+    read: Callable[[Sequence[bytes], dict[bytes, ReadRow], RetryPolicy], Awaitable[None]],
+    trials: RetryPolicy,
 ) -> dict[bytes, ReadRow]:
     """Read the keys of these checks at one instant. Return no rows if that failed.
 
@@ -31,7 +32,9 @@ async def read_locked(
 
     Raises:
         ErrorReply: `read` raised it.
+        Unavailable: The deadline has passed.
     """
+    trials.pause()
     exists = {octets(key, "key"): version != 0 for key, version in checks}
     rows: dict[bytes, ReadRow] = {}
     refusals: list[ErrorReply] = []
@@ -39,19 +42,19 @@ async def read_locked(
     async def attempt() -> None:
         rows.clear()
         try:
-            await read(list(exists), rows)
+            await read(list(exists), rows, trials)
         except ErrorReply as refusal:  # The coordinator must still release the locks.
             refusals.append(refusal)
 
     with suppress(CheckFailed, OutcomeUnknown):  # Nothing is written, whatever the outcome.
-        await kv.read_locked(exists, attempt, timeout=seconds)
+        await kv.read_locked(exists, attempt, timeout=trials.left)
         if refusals:
             raise refusals[0]
         return rows
     return {}
 
 
-def are_covered(checks: Sequence[Version], rows: Mapping[bytes, ReadRow]) -> bool:
+def holds(checks: Sequence[Version], rows: Mapping[bytes, ReadRow]) -> bool:
     """Return whether all checks held at the instant at which `read_locked` read these rows."""
-    found = [(rows.get(octets(key, "key")), version) for key, version in checks]
+    found = ((rows.get(octets(key, "key")), version) for key, version in checks)
     return all(row is not None and row.version == version for row, version in found)

@@ -17,7 +17,7 @@ from shardkv.errors import (
     TransactionTooLong,
 )
 from shardkv.protocol import transaction_codec, two_phase_codec
-from shardkv.protocol.command_codec import decode
+from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, BadFrame, decode_frame, encode_frame
 
 CHECK = [1, b"k", None]
