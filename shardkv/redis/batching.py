@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
-from shardkv.errors import InvalidArgument, NotAllowed
+from shardkv.errors import InvalidArgument, NotAllowed, OutcomeUnknown, Unavailable
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.blocking import keys_of
 from shardkv.redis.commands.table import Call
@@ -32,6 +32,8 @@ ROUND_SCRIPTS_MAX: Final = 64
 ROUND_KEYS_MAX: Final = 256
 ROUND_BYTES_MAX: Final = 256 * KIB
 """Maximum total size of a round's arguments. The appended effects must fit into one value."""
+GRACE_SECONDS: Final = 0.25
+"""A request gives up this long after its timeout, unless its round has reported a better error."""
 
 
 class Request:
@@ -57,6 +59,9 @@ class Request:
         self.answers: asyncio.Future[list[Reply] | None]
         self.answers = asyncio.get_running_loop().create_future()
         self.held: list[bytes] = []  # The request's keys that map to its lane.
+        self.is_started = False
+        # Called when a started request is abandoned.
+        self.on_abandoned: Callable[[], None] = lambda: None
 
     def end(self, outcome: list[Reply] | BaseException | None) -> None:
         if self.answers.done():  # The client has disconnected.
@@ -97,7 +102,22 @@ class CommandBatcher:
             return await self.runner.run(calls, watched)
         if not request.names or (len(request.names) > 1 and not writes):
             return await self.runner.run(calls, watched)
-        return await self.join(request)
+        return await self._wait_for(request)
+
+    async def _wait_for(self, request: Request) -> list[Reply] | None:
+        """Queue a request, and abandon it if it times out or the caller is canceled.
+
+        The timeout includes the wait for earlier rounds. Otherwise, the client could time out first
+        and retry a command that is still going to run.
+        """
+        timer = asyncio.get_running_loop().call_later(
+            self.runner.timeout + GRACE_SECONDS, _time_out, request
+        )
+        try:
+            return await self.join(request)
+        finally:
+            timer.cancel()
+            request.on_abandoned()
 
     def join(self, request: Request) -> "asyncio.Future[list[Reply] | None]":
         """Queue a request for the next round on its keys. The result is None if it is skipped."""
@@ -146,11 +166,27 @@ class CommandBatcher:
 
         def calls() -> list[Call]:
             _fill(taken, lane, is_whole)
-            some[:] = _in_order([each for each in taken if each.is_wanted()])
+            some[:] = _in_order([e for e in taken if e.is_wanted() and not e.answers.done()])
+            for each in some:
+                each.is_started, each.on_abandoned = True, stop_if_abandoned
             return [call for each in some for call in each.calls]
 
+        def is_current() -> bool:
+            return not any(each.answers.done() for each in some)
+
+        def stop_if_abandoned() -> None:
+            # This also withdraws a commit that is waiting for a leader.
+            if is_running and not scope.expired() and all(each.answers.done() for each in some):
+                scope.reschedule(0)
+
+        is_running = True
         try:
-            answers = await self.runner.run(calls(), {} if is_whole else None, calls)
+            async with asyncio.timeout(None) as scope:
+                try:
+                    watched: dict[bytes, int] | None = {} if is_whole else None
+                    answers = await self.runner.run(calls(), watched, calls, is_current)
+                finally:
+                    is_running = False
         except (ErrorReply, InvalidArgument, NotAllowed) as error:  # Nothing was applied.
             if len(some) <= 1:
                 for each in some:
@@ -173,6 +209,15 @@ class CommandBatcher:
     async def close(self) -> None:
         await cancel_and_wait(*self._tasks)
         await self.runner.close()
+
+
+def _time_out(request: Request) -> None:
+    if request.is_started and request.has_scripts:
+        return  # A script has its own time limit, which does not count toward the timeout.
+    if request.is_started and any(call.command.flags == "write" for call in request.calls):
+        request.end(OutcomeUnknown("request timed out: the write may have been applied"))
+    else:
+        request.end(Unavailable("timed out behind other commands on this key: nothing was done"))
 
 
 def _fill(some: list[Request], lane: deque[Request], is_whole: bool) -> None:
