@@ -25,10 +25,15 @@ _KEEP: Final = "keep"
 
 
 class RowRequest(NamedTuple):
-    """The store keys that a script is waiting for, and those that it will probably need next."""
+    """The store keys that a script is waiting for, and those that it will probably need next.
+
+    Attributes:
+        cpu_seconds: The CPU time that the run has used so far.
+    """
 
     needed: Sequence[bytes]
-    guessed: Sequence[bytes] = ()
+    guessed: Sequence[bytes]
+    cpu_seconds: float
 
 
 def encode_calls(

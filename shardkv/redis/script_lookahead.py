@@ -23,9 +23,11 @@ KEYS_MIN: Final = 512
 KEYS_PER_ROW: Final = 8
 """A lookahead reports up to this many keys per row that has been read, or `KEYS_MIN` if more."""
 QUIET_SECONDS: Final = 0.1
-"""The child is killed if it finds no key for this long, since its false view may make it loop."""
-SECONDS_MAX: Final = 1.5
-"""Total time for the lookaheads of one run. It counts against the script's time limit."""
+"""The child, whose false view may make it loop, dies after this much CPU time without a miss."""
+SECONDS_MAX: Final = 1.0
+"""Maximum duration of one lookahead."""
+CPU_SECONDS_MAX: Final = 3.0
+"""A run starts no more lookaheads once they have used this much CPU time."""
 
 
 class Lookahead:
@@ -34,7 +36,7 @@ class Lookahead:
     def __init__(self) -> None:
         self._misses = 0
         self._next_at = FIRST_AT_MISSES
-        self._seconds_left = SECONDS_MAX
+        self._cpu_seconds = 0.0
         self._deadline = 0.0
         self._keys_left = 0
         self._pipe: int | None = None
@@ -50,11 +52,11 @@ class Lookahead:
         In that case, this method also returns in the child, where `is_child` is true.
         """
         self._misses += 1
-        if self._misses < self._next_at or self._seconds_left <= 0:
+        if self._misses < self._next_at or self._cpu_seconds >= CPU_SECONDS_MAX:
             return []
         self._next_at *= 2
         self._keys_left = max(KEYS_MIN, KEYS_PER_ROW * rows_read)
-        self._deadline = time.monotonic() + self._seconds_left
+        self._deadline = time.monotonic() + SECONDS_MAX
         source, sink = os.pipe()
         try:
             child = os.fork()
@@ -68,15 +70,15 @@ class Lookahead:
         os.close(sink)
         with os.fdopen(source, "rb") as pipe:
             guessed = list(msgpack.Unpacker(pipe))
-        os.waitpid(child, 0)
-        self._seconds_left = self._deadline - time.monotonic()
+        _, _, usage = os.wait4(child, 0)
+        self._cpu_seconds += usage.ru_utime + usage.ru_stime
         return guessed
 
     def _become_child(self, source: int, sink: int) -> None:
         self._pipe = sink
         # The default action ends the process even while Lua code is running.
-        signal.signal(signal.SIGALRM, signal.SIG_DFL)
-        signal.setitimer(signal.ITIMER_REAL, QUIET_SECONDS)
+        signal.signal(signal.SIGPROF, signal.SIG_DFL)
+        signal.setitimer(signal.ITIMER_PROF, QUIET_SECONDS)
         for descriptor in (0, 1, source):
             os.close(descriptor)
         logging.disable()
@@ -88,7 +90,7 @@ class Lookahead:
         self._keys_left -= len(names)
         if self._keys_left <= 0 or time.monotonic() > self._deadline:
             self.finish()
-        signal.setitimer(signal.ITIMER_REAL, QUIET_SECONDS)
+        signal.setitimer(signal.ITIMER_PROF, QUIET_SECONDS)
 
     def finish(self) -> None:
         """Exit if this process is the child. Call this when the run ends, however it ends."""

@@ -9,6 +9,7 @@ import os
 import resource
 import secrets
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
@@ -68,6 +69,7 @@ class ScriptRun:
     def __init__(self, request: bytes, cache: ValueCache) -> None:
         self._calls, given, now, self._watched = decode_calls(request)
         self._cache = cache
+        self._cpu_before = time.process_time()
         self._seen: dict[bytes, ReadRow] = {}
         self._add(given)
         self._rows = Rows(self._seen, now, cache.segment, self._load, secrets.randbits(64))
@@ -108,7 +110,8 @@ class ScriptRun:
             lookahead.report(names)
             self._seen.update(dict.fromkeys(names, ABSENT))
         else:
-            _send(encode_row_request(RowRequest(names, guessed)))
+            cpu_seconds = time.process_time() - self._cpu_before
+            _send(encode_row_request(RowRequest(names, guessed, cpu_seconds)))
             self._add(decode_rows(_receive()))
 
     def _add(self, rows: Mapping[bytes, ReadRow]) -> None:

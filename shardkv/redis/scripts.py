@@ -39,7 +39,8 @@ from shardkv.settings import sources
 SECONDS_MAX: Final = 5.0
 """Time limit for a script, including the other commands in its transaction.
 
-Time that the script spends waiting for rows does not count.
+Up to a script's latest row request, only its CPU time counts. Neither the store nor the round trips
+to the gateway on a busy machine can therefore use up the limit.
 """
 BATCH_SECONDS: Final = 0.5
 BATCH_SECONDS_PER_COMMAND: Final = 0.02
@@ -184,29 +185,28 @@ class ScriptWorkerPool:
         async with self._busy:
             helper = self._take_idle(user) or await _ScriptWorker.started(user)
             helper.runs += 1
-            helper.seconds_left = seconds
             try:
-                answer = await self._resume(helper, request)
+                answer = await self._resume(helper, request, seconds)
                 while answer.startswith(ROW_REQUEST):
+                    wanted = decode_row_request(answer)
+                    left = seconds - wanted.cpu_seconds
                     try:
-                        rows = await load(decode_row_request(answer))
+                        rows = await load(wanted)
                     except Exception:
                         # Without its rows the run ends, which is cheaper than a new process.
                         with suppress(ErrorReply):
-                            await self._resume(helper, encode_rows({}))
+                            await self._resume(helper, encode_rows({}), left)
                         raise
-                    answer = await self._resume(helper, encode_rows(rows))
+                    answer = await self._resume(helper, encode_rows(rows), left)
             finally:
                 await self._put_back(helper)
         return answer
 
-    async def _resume(self, helper: "_ScriptWorker", message: bytes) -> bytes:
+    async def _resume(self, helper: "_ScriptWorker", message: bytes, seconds: float) -> bytes:
         """Let a worker run until it requests rows or finishes, and return its message."""
         async with self._places:
-            time = asyncio.get_running_loop().time
-            deadline = time() + helper.seconds_left
             try:
-                async with asyncio.timeout_at(deadline):
+                async with asyncio.timeout(seconds):
                     return await helper.ask(message)
             except TimeoutError:
                 raise ErrorReply(
@@ -217,8 +217,6 @@ class ScriptWorkerPool:
                 raise ErrorReply(
                     "ERR script exceeded the memory limit; no changes were made"
                 ) from None
-            finally:
-                helper.seconds_left = deadline - time()
 
     def _take_idle(self, user: _User) -> "_ScriptWorker | None":
         for helper in reversed(self._idle):
@@ -256,7 +254,6 @@ class _ScriptWorker:
         self.user: Final = user
         self.is_idle = True
         self.runs = 0
-        self.seconds_left = SECONDS_MAX
 
     @classmethod
     async def started(cls, user: _User) -> "_ScriptWorker":
