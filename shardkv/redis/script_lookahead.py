@@ -19,6 +19,8 @@ import msgpack
 
 FIRST_AT_MISSES: Final = 8
 """The first lookahead happens at this many misses, and another whenever their number doubles."""
+USEFUL_ROWS: Final = 64
+"""If a lookahead has saved this many misses, the next one happens at the next miss."""
 KEYS_MIN: Final = 512
 KEYS_PER_ROW: Final = 8
 """A lookahead reports up to this many keys per row that has been read, or `KEYS_MIN` if more."""
@@ -27,7 +29,7 @@ QUIET_SECONDS: Final = 0.1
 SECONDS_MAX: Final = 1.0
 """Maximum duration of one lookahead."""
 CPU_SECONDS_MAX: Final = 3.0
-"""A run starts no more lookaheads once they have used this much CPU time."""
+"""A run starts no more lookaheads once those since the last useful one have used this much."""
 
 
 class Lookahead:
@@ -35,6 +37,8 @@ class Lookahead:
 
     def __init__(self) -> None:
         self._misses = 0
+        self._rows_at_miss = 0
+        self._has_guessed = False
         self._next_at = FIRST_AT_MISSES
         self._cpu_seconds = 0.0
         self._deadline = 0.0
@@ -52,6 +56,10 @@ class Lookahead:
         In that case, this method also returns in the child, where `is_child` is true.
         """
         self._misses += 1
+        if self._has_guessed and rows_read - self._rows_at_miss > USEFUL_ROWS:
+            self._misses = self._next_at = 1
+            self._cpu_seconds = 0.0
+        self._rows_at_miss = rows_read
         if self._misses < self._next_at or self._cpu_seconds >= CPU_SECONDS_MAX:
             return []
         self._next_at *= 2
@@ -72,6 +80,7 @@ class Lookahead:
             guessed = list(msgpack.Unpacker(pipe))
         _, _, usage = os.wait4(child, 0)
         self._cpu_seconds += usage.ru_utime + usage.ru_stime
+        self._has_guessed = self._has_guessed or bool(guessed)
         return guessed
 
     def _become_child(self, source: int, sink: int) -> None:
