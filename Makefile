@@ -134,6 +134,26 @@ release-real release-rest: release-tests
 release-tests-again: $(VENV)/.frames $(VENV)/.queues  ## like `test-again`, after `release-tests`
 	$(RELEASE_TESTS) $(RETRY) $(PYTEST_ARGS)
 
+# The lock file pins BullMQ. Its only install script builds an optional native module.
+CHANNELS := 'channels>=4.2' 'channels-redis>=4.2'
+BULLMQ := $(addprefix tests/programs/bullmq/,package.json package-lock.json)
+$(VENV)/.programs: $(VENV)/.queues $(BULLMQ)
+	@command -v npm > /dev/null || { echo 'npm is missing: install Node.js 20.19 or newer' >&2; exit 1; }
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(CHANNELS)
+	mkdir -p $(VENV)/bullmq && cp $(BULLMQ) $(VENV)/bullmq
+	npm ci --prefix $(VENV)/bullmq --ignore-scripts --no-fund --no-audit --loglevel=error
+	@touch $@
+
+# These tests run one at a time, because each keeps two cores busy.
+.PHONY: ci-programs ci-programs-again
+PROGRAM_TESTS := NODE_PATH='$(abspath $(VENV))/bullmq/node_modules' $(LIMIT) $(REAL_SECONDS_MAX) \
+	$(BIN)/python -m pytest -q -m real -o cache_dir=$(VENV)/programs-cache --durations=6 tests/programs
+ci-programs: $(VENV)/.programs  ## run Celery, RQ, BullMQ and Django Channels on Redis gateways while leaders are killed (needs Node.js)
+	$(PROGRAM_TESTS) $(PYTEST_ARGS)
+
+ci-programs-again: $(VENV)/.programs  ## like `test-again`, after `ci-programs`
+	$(PROGRAM_TESTS) $(RETRY) $(PYTEST_ARGS)
+
 lint: $(DEV_STAMP) lint-workflows  ## run ruff, mypy and the import rules without changing any file
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
@@ -248,7 +268,7 @@ docs-serve: docs  ## build the documentation site and serve it at http://127.0.0
 # What is installed in addition to the dependencies in pyproject.toml. The last line lists what pip
 # needs to build shardkv in editable or compiled form, and plyvel from source.
 RESOLVER := 'uv>=0.9'
-EXTRA_REQUIREMENTS = $(FRAMES) $(QUEUES) $(DEPLOY_TOOLS) $(COVERAGE_LIBRARY) $(RESOLVER) \
+EXTRA_REQUIREMENTS = $(FRAMES) $(QUEUES) $(CHANNELS) $(DEPLOY_TOOLS) $(COVERAGE_LIBRARY) $(RESOLVER) \
 	editables setuptools wheel
 UPGRADE ?= --upgrade
 
