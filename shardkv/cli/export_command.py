@@ -331,9 +331,11 @@ async def _export(
 ) -> tuple[ExportResult, float]:
     from shardkv.client.import_export import with_ttls
     from shardkv.protocol.files import is_head
+    from shardkv.redis.segment_export import SegmentExporter
 
     started, left_out = time.monotonic(), 0
     async with request.store() as store:
+        segments = SegmentExporter(store)
         with ExportWriter(to, prefix, keep_ttl=keep_ttl) as writer, _progress_line() as show:
             listing = store.list_for_export(prefix, **how)
             rows = with_siblings(request, store, prefix, True, how, listing)
@@ -343,9 +345,10 @@ async def _export(
                 elif is_head(row.value):
                     await _add_file(store, row.key, writer)
                 else:
-                    writer.add(row, ttl)
-                if writer.is_full:
-                    await asyncio.to_thread(writer.flush_rows)
+                    async for each in segments.complete(row):
+                        writer.add(each, ttl if each.key == row.key else None)
+                        if writer.is_full:
+                            await asyncio.to_thread(writer.flush_rows)
                 show(writer.rows, writer.bytes)
             await asyncio.to_thread(writer.finish)
     return ExportResult(writer.rows, writer.bytes, left_out, 0), time.monotonic() - started

@@ -36,6 +36,7 @@ from shardkv.interchange.native import (
     starts_with_header,
     ttl_of,
 )
+from shardkv.interchange.redis_segments import prefixed_value
 from shardkv.interchange.rows import ImportOptions, MalformedFile, UnknownFormat
 from shardkv.interchange.source import Source, rereadable
 from shardkv.interchange.writers import WRITERS
@@ -280,7 +281,7 @@ async def put_rows(
                     continue
             if row is None:
                 return
-            key, value = row[:2]
+            key, value = row[0], prefixed_value(prefix, row[0], row[1])
             try:
                 async with room.for_bytes(len(value)):
                     await store.put(prefixed(prefix, key), value, ttl=ttl_of(row))

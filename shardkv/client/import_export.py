@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, TypeVar
 
 from shardkv.client.txn.ttl_client import NO_TTL
 from shardkv.errors import InvalidArgument, ShardKVError
-from shardkv.interchange import native
+from shardkv.interchange import native, redis_segments
 from shardkv.interchange.rows import (
     ExportResult,
     ImportOptions,
@@ -94,7 +94,8 @@ class Importer:
                 if isinstance(row, native.FilePart):
                     parts.append(row)
                     return
-                yield Record(0, native.prefixed(prefix, row.key), row.value, native.ttl_of(row))
+                value = redis_segments.prefixed_value(prefix, row.key, row.value)
+                yield Record(0, native.prefixed(prefix, row.key), value, native.ttl_of(row))
 
         await self.write(until_next_file())
         while parts:

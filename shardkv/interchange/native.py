@@ -32,6 +32,7 @@ from json import JSONDecodeError
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from shardkv.errors import InvalidArgument
+from shardkv.interchange import redis_segments
 from shardkv.interchange.rows import RECORD_CHARACTERS_MAX, ImportOptions
 from shardkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, TTL_SECONDS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
@@ -74,7 +75,12 @@ def ttl_of(row: tuple[bytes, bytes] | ExpiringRow) -> float | None:
 
 
 def prefixed(prefix: bytes, key: bytes) -> bytes:
-    """Prepend a prefix to a key. A sibling becomes a sibling of the prefixed key."""
+    """Prepend a prefix to a key. A sibling becomes a sibling of the prefixed key.
+
+    Likewise, a segment of a Redis collection becomes a segment of the prefixed collection.
+    """
+    if prefix and (segment := redis_segments.prefixed_key(prefix, key)):
+        return segment
     original = original_of(key) if prefix else None
     place = None if original is None else sibling_prefix(prefix + original)
     return prefix + key if place is None else place + key.rpartition(b"/")[2]

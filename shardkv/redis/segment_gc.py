@@ -116,13 +116,13 @@ async def _unused(
             return []
         if not isinstance(value, Value) or value.home != home:
             return list(names)
-        if (numbers := await _reachable(kv, value, branches)) is not None:
+        if (numbers := await reachable(kv, value, branches)) is not None:
             used = {home, *[segment_key(home, number) for number in numbers]}
             return [name for name in names if name not in used]
     return []
 
 
-async def _reachable(kv: Clerk, value: Value, branches: Branches) -> set[int] | None:
+async def reachable(kv: Clerk, value: Value, branches: Branches) -> set[int] | None:
     """Return the numbers of a value's segments, or None if a branch is missing."""
     found: set[int] = set()
     for tree in value.trees:
