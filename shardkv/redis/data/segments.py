@@ -22,13 +22,15 @@ from typing import Any, Final
 
 import msgpack
 
-from shardkv.limits import VALUE_BYTES_MAX
+from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.tree import Branch, Child, Leaf, Node, Span
 
 MARK: Final = b"\xc1redis1"
 """Prefix of non-string values. Neither UTF-8 text nor MessagePack data starts with 0xc1."""
 HEIGHT_MAX: Final = 32
+NAME_BYTES_MAX: Final = KEY_BYTES_MAX - len("{}/list//") - 16 - 19
+"""A segment's key has room for this much of the name. The home's value has the whole name."""
 DECODE_ERRORS: Final = (ValueError, TypeError, LookupError, OverflowError, msgpack.UnpackException)
 """What decoding raises for bytes that another program wrote."""
 _NAME: Final = re.compile(rb"(\{.*\}/list/[0-9a-f]{16})(?:/([0-9]{1,19}))?", re.DOTALL)
@@ -50,7 +52,7 @@ def parse_segment_key(name: bytes) -> tuple[bytes, int | None] | None:
 
 def homes_of(name: bytes) -> bytes:
     """Return the key prefix of the homes of all collections that were segmented at this key."""
-    return b"{%b}/list/" % name
+    return b"{%b}/list/" % name[:NAME_BYTES_MAX]
 
 
 def segment_key(home: bytes, number: int) -> bytes:
