@@ -3,7 +3,7 @@
 import os
 import signal
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
@@ -43,11 +43,15 @@ def program(*words: str, log: Path | None = None, **env: str) -> Iterator[subpro
 
 
 @contextmanager
-def gateway(cluster: Cluster) -> Iterator[str]:
-    """Run a gateway with default settings, and yield its URL."""
+def gateway(cluster: Cluster, version: Sequence[str] = PROGRAM) -> Iterator[str]:
+    """Run a gateway with default settings, and yield its URL. It is killed at the end.
+
+    Args:
+        version: The command that runs `shardkv`; see `versions.py`.
+    """
     address = f"127.0.0.1:{free_port()}"
     with program(
-        *PROGRAM, "redis", "--listen", address, "--endpoints", ",".join(cluster.endpoints)
+        *version, "redis", "--listen", address, "--endpoints", ",".join(cluster.endpoints)
     ):
         wait_for(lambda: listens(address), "the gateway")
         yield f"redis://{address}"
