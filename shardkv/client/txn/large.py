@@ -43,6 +43,8 @@ PIECE_OPERATIONS: Final = TRANSACTION_OPERATIONS_MAX
 WAVE_OPERATIONS: Final = 2048
 WAVE_BYTES: Final = 1 * MIB
 """Limits on the checks and writes of one wave. A wave always has at least one piece."""
+WAVE_SECONDS: Final = 3.0
+"""The prepare timeout of one wave. It is generous, because a timeout discards all waves."""
 _ONE_KEY: Final = "for one key"
 
 
@@ -129,6 +131,7 @@ class LargeCoordinator(WaitingCoordinator):
     def __init__(self, pieces: Sequence[ShardPart], writes: Sequence[Write], **more: Any) -> None:
         super().__init__(pieces, writes, **more)
         self._in_pieces = True
+        self._prepare_seconds = WAVE_SECONDS
         self._weights = [_weight(piece.part) for piece in pieces]
 
     def _prepare(

@@ -201,6 +201,7 @@ class WaitingCoordinator(Coordinator):
     ) -> None:
         super().__init__(shares, writes, **more)
         self._alone = True
+        self._prepare_seconds = PREPARE_SECONDS
 
     @property
     def wanted(self) -> tuple[bytes, ...]:
@@ -217,7 +218,7 @@ class WaitingCoordinator(Coordinator):
         """Prepare these parts concurrently, and retry those whose keys are locked."""
         left = list(away)
         for turn in range(TURNS):
-            seconds = min(PREPARE_SECONDS, self._left)
+            seconds = min(self._prepare_seconds, self._left)
             parts = tuple([share.part for share in left])
             replies = yield PrepareAll(number, parts, seconds, self._in_pieces)
             taken = [
