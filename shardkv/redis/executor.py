@@ -18,13 +18,13 @@ the run writes nothing, the executor gets their versions from the leader instead
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import RetryPolicy, next_turn
-from shardkv.errors import CheckFailed, ShardKVError, VersionMismatch
+from shardkv.errors import CheckFailed, ShardKVError, TooStale, VersionMismatch
 from shardkv.file_errors import IsAFile
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, MIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.redis import segment_gc
@@ -144,7 +144,7 @@ class CommandExecutor:
                 attempted = self._time()
                 wanted = [name for name in found_before if name not in snapshot]
                 await self._read(dict.fromkeys([*keys_to_read(calls, seen), *wanted]), seen, trials)
-                ran, refusal = await self._run_once(calls, seen, watched, trials, has_run)
+                ran, refusal = await self._run_once(calls, seen, watched, trials)
                 has_run = has_run or any(call.name in SCRIPTS for call in calls)
                 if ran.missing:
                     await self._read(ran.missing, seen, trials)
@@ -166,9 +166,7 @@ class CommandExecutor:
                     self._count_lookups(calls, seen)
                     return answers
                 begun = self._time()
-                versions, lost = None, b""
-                if is_current():
-                    versions, lost = await self._committed(checks, writes, trials)
+                versions, lost = await self._committed(checks, writes, trials, is_current)
                 if versions is not None:
                     if refusal is not None:
                         raise refusal
@@ -200,17 +198,13 @@ class CommandExecutor:
         seen: dict[bytes, ReadRow],
         watched: Mapping[bytes, int] | None,
         trials: RetryPolicy,
-        is_retry: bool,
     ) -> tuple[RunResult, ErrorReply | None]:
         """Run the commands on these rows. See `_run_scripts` for the result."""
         await self._read(_channels_to_count(calls, seen), seen, trials)
-        if not any(call.name in SCRIPTS for call in calls):
+        with trials.uncounted():  # Commands and scripts have their own limits.
+            if any(call.name in SCRIPTS for call in calls):
+                return await self._run_scripts(calls, seen, watched)
             return self._ran(calls, seen, watched)
-        started = self._time()
-        result = await self._run_scripts(calls, seen, watched)
-        if not is_retry:  # Scripts have their own time limit, but retries do not.
-            trials.extend(self._time() - started)
-        return result
 
     def _after_commit(
         self,
@@ -383,13 +377,18 @@ class CommandExecutor:
         return found
 
     async def _committed(
-        self, checks: Sequence[Version], writes: Sequence[Written], trials: RetryPolicy
+        self,
+        checks: Sequence[Version],
+        writes: Sequence[Written],
+        trials: RetryPolicy,
+        is_current: Callable[[], bool],
     ) -> tuple[Sequence[int] | None, bytes]:
         """Commit the writes if all versions are unchanged.
 
         Returns:
             The new version of each write, or None and the conflicting key. The key is empty if
-            other transactions are queued for these keys and must go first.
+            other transactions are queued for these keys and must go first, or if `is_current`
+            returned False.
         """
         kv = self._kv
         if not trials.turn and kv.turns.is_wanted(_contended(checks, writes)):
@@ -397,19 +396,21 @@ class CommandExecutor:
         staged = await stage(kv, writes, trials)
         checks = [*checks, *staged.checks]
         stamped = [self._stamped(write) for write in staged.writes]
-        try:
-            done = await kv.txn(checks, stamped, timeout=trials.left)
-        except CheckFailed as lost:
-            name = _name(checks[lost.check].key)
-        except VersionMismatch as lost:
-            name = _name(stamped[lost.operation or 0].key)
-        else:
-            await self._await_messages(checks, stamped)
-            committed = iter(done.versions)
-            return [staged.versions.get(_name(w.key)) or next(committed) for w in writes], b""
+        name = b""
+        if is_current():
+            try:
+                done = await kv.txn(checks, stamped, timeout=trials.left)
+            except CheckFailed as lost:
+                name = _name(checks[lost.check].key)
+            except VersionMismatch as lost:
+                name = _name(stamped[lost.operation or 0].key)
+            else:
+                await self._await_messages(checks, stamped)
+                committed = iter(done.versions)
+                return [staged.versions.get(_name(w.key)) or next(committed) for w in writes], b""
+            self.pace.lost(name)
         if staged.versions:
             self._start_background_task(segment_gc.delete(kv, list(staged.versions)))
-        self.pace.lost(name)
         return None, name
 
     def _stamped(self, write: Written) -> Written:
@@ -438,9 +439,11 @@ class CommandExecutor:
         size = sum([len(row.data or b"") for row in seen.values()]) if todo else 0
         for at in range(0, len(todo), READ_AT_ONCE):
             some = todo[at : at + READ_AT_ONCE]
-            found = await asyncio.gather(
-                *[self._row(name, trials) for name in some], return_exceptions=True
-            )
+            # The timeout is for outages. A large read is limited by its size instead.
+            with trials.uncounted() if len(todo) > READ_AT_ONCE else nullcontext():
+                found = await asyncio.gather(
+                    *[self._row(name, trials) for name in some], return_exceptions=True
+                )
             for name, row in zip(some, found, strict=True):
                 if isinstance(row, BaseException):
                     raise row
@@ -471,11 +474,16 @@ class CommandExecutor:
         return ReadRow(row.value, row.version, ends)
 
     async def _segment(self, name: bytes, trials: RetryPolicy) -> ReadRow:
-        """Read a segment, and decode it once for all the runs that will use it."""
-        try:
-            data, version = await self._kv.get_row(name, timeout=trials.left)
-        except IsAFile:
-            return A_FILE
+        """Read a segment, and decode it once for all the runs that will use it.
+
+        A segment never changes, so any replica that has it may serve it. Only the leader can say
+        that it does not exist.
+        """
+        data, version = None, 0
+        with suppress(TooStale):
+            data, version = await self._kv.near_row_of(name, trials.left)
+        if data is None:
+            data, version = await self._kv.row_of(name, trials.left)
         row = ReadRow(data, version, None, Segment(data))
         if data is not None:
             self.remembered.keep(name, row, 0.0)

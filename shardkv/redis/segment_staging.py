@@ -62,7 +62,8 @@ async def stage(kv: Clerk, writes: Sequence[Written], trials: RetryPolicy) -> St
             version = versions.get(home) or (await kv.life(home, timeout=trials.left)).version
             checks.append(Version(home, version))
         for some in _rounds(segments):
-            versions.update(await kv.put_many(some, timeout=trials.left))
+            with trials.uncounted():
+                versions.update(await kv.put_many(some, timeout=trials.left))
     except OutcomeUnknown as error:
         raise Unavailable(f"could not write the segments of a large collection: {error}") from error
     return Staged(checks, [write for write in writes if write.key not in versions], versions)

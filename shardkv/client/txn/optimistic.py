@@ -13,7 +13,8 @@ validated in that case too, and the exception propagates only if they were consi
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
@@ -122,9 +123,16 @@ class RetryPolicy:
         """
         return max(0.05, self._deadline - self._clock())
 
-    def extend(self, seconds: float) -> None:
-        """Move the deadline, to exclude work that has its own time limit."""
-        self._deadline += seconds
+    @contextmanager
+    def uncounted(self) -> Iterator[None]:
+        """Move the deadline by the duration of a block that has its own limit and succeeds.
+
+        This applies only to the first attempt, so that conflicts cannot go on forever.
+        """
+        started = self._clock()
+        yield
+        if not self._lost:
+            self._deadline += self._clock() - started
 
     def pause(self) -> float:
         """Return the backoff before the next attempt.

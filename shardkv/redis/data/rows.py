@@ -360,13 +360,22 @@ class Rows:
             ErrorReply: A value to be written is invalid or too long.
             SegmentMissing: A command may have stopped halfway, so nothing must be committed.
         """
-        if self._is_segment_missing:
-            raise SegmentMissing
-        if not self.missing:
-            with suppress(RowNotLoaded):  # Computing the writes may require more segments.
-                checks, writes = self.commit(watched)
-                return RunResult(answers, (), self.is_whole, checks, writes, self)
-        return RunResult([], tuple(self.missing))
+        try:
+            if self._is_segment_missing:
+                raise SegmentMissing
+            if not self.missing:
+                with suppress(RowNotLoaded):  # Computing the writes may require more segments.
+                    checks, writes = self.commit(watched)
+                    return RunResult(answers, (), self.is_whole, checks, writes, self)
+            return RunResult([], tuple(self.missing))
+        finally:
+            self._release_trees()
+
+    def _release_trees(self) -> None:
+        """Free the nodes that the run opened, and the trees' references to this object."""
+        for value in self._segmented.values():
+            for tree in value.trees:
+                tree.release()
 
     def commit(self, watched: Mapping[bytes, int]) -> tuple[list[Version], list[Written]]:
         """Return the version checks and writes to commit.
@@ -409,9 +418,7 @@ class Rows:
 
         The order is unspecified, and strings are excluded. Accessing this property ends the run.
         """
-        for value in self._segmented.values():
-            for tree in value.trees:
-                tree.release()
+        self._release_trees()
         return {
             name: self._seen[name]._replace(value=kept.value)
             for name, kept in self._kept.items()

@@ -10,9 +10,9 @@ finds that a segment is gone. This module performs no I/O.
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
-from typing import Any, Final
+from typing import Final
 
-from msgpack import packb
+from msgpack import Packer, packb
 
 from shardkv.limits import KIB
 from shardkv.redis.data.segments import encode_segment
@@ -133,10 +133,11 @@ class _Writer:
 
     def split(self, node: Node, low: Key) -> list[Child]:
         """Write a node whose children are all stored to one or more segments."""
+        pack = Packer().pack  # Unlike `packb`, this allocates its buffer only once.
         if isinstance(node, Branch):
             # The weights are capped so that every level has fewer nodes than the one below it.
             weights = [
-                min(_weight(c.low, c.pending, c.summary) / BRANCH_BYTES, 1 / 4)
+                min(len(pack((c.low, c.pending, c.summary))) / BRANCH_BYTES, 1 / 4)
                 for c in node.children
             ]
             return [
@@ -149,7 +150,7 @@ class _Writer:
         if _fill(node) <= 1:
             return [self._child(node, low)]
         keys, values = node.keys, node.values
-        weights = [_weight(*item) / LEAF_BYTES for item in zip(keys, values, strict=True)]
+        weights = [len(pack(item)) / LEAF_BYTES for item in zip(keys, values, strict=True)]
         return [
             self._child(
                 Leaf(keys[start:stop], values[start:stop]),
@@ -166,10 +167,6 @@ class _Writer:
         elif self._is_hashed:
             summary = b"".join(map(fingerprint, node.keys))
         return Child(low, len(node), size, self._store(data), summary, {})
-
-
-def _weight(*parts: Any) -> int:
-    return len(packb(parts))
 
 
 def _join(run: Sequence[Child]) -> Node:

@@ -440,3 +440,25 @@ def test_concurrent_writers_and_sweeps_lose_nothing_while_leaders_die(seed: int)
         assert needed(left) == left.keys() - {b"z"}
 
     played(tell, seed=seed)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("small")
+@story
+async def test_a_large_command_may_outlast_the_timeout_while_it_makes_progress(
+    world: World,
+) -> None:
+    client, kv = world.client(), world.account().kv
+    put_many, time = kv.put_many, asyncio.get_running_loop().time
+
+    async def slow_put_many(*arguments: Any, **options: Any) -> Any:
+        await asyncio.sleep(1)
+        return await put_many(*arguments, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(segment_staging, "IN_FLIGHT_BYTES_MAX", 500)
+        patch.setattr(kv, "put_many", slow_put_many)
+        begun = time()
+        assert await filled(client) == len(ITEMS)
+    assert time() - begun > 1.5 * kv.engine.seconds(None)
+    assert await world.client(1).ask("LRANGE q 0 -1") == ITEMS
