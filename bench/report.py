@@ -65,7 +65,9 @@ SECTIONS: Final[Mapping[str, tuple[str, Callable[[Found], Section]]]] = {
     "locks": ("bench.locks", features.locks),
     "watches": ("bench.watches", features.watches),
     "files": ("bench.files", features.files),
+    "range-delete": ("bench.range_delete", features.range_delete),
     "gateway": ("bench.gateway", features.gateway),
+    "redis-collections": ("bench.redis_collections", features.redis_collections),
 }
 """For each result file, in page order: the module that writes it, and its section."""
 

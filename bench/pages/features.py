@@ -167,3 +167,36 @@ def gateway(found: Found) -> Section:
         "better. The table gives the median, with the minimum and maximum in brackets.\n"
     )
     yield table((*head, "Ratio to asyncio", "Ratio to blocking", "Ratio to Redis"), ratios)
+
+
+def redis_collections(found: Found) -> Section:
+    yield "## Large Redis collections\n"
+    yield (
+        f"The table divides the CPU time of a command on {found['about']['options']['members']:,} "
+        "members by that on 100. It includes the gateways, their script workers and the three "
+        "nodes. One client sends one command at a time: directly, in a script, or through two "
+        "gateways in turn. Reads are of random members (`HGET`, `SISMEMBER`, `ZRANK`, `LINDEX`, "
+        "`XRANGE`), so most of them miss the gateway's cache. Writes add a member and remove the "
+        "oldest in turn. Members have 32 bytes and are loaded 5,000 at a time.\n"
+    )
+    columns = [name for name in next(iter(found["types"].values())) if "," in name]
+    rows = [
+        (
+            name,
+            *[f"{row[each]['cpu_ms'][1] / row[each]['cpu_ms'][0]:.1f}" for each in columns],
+            f"{row['fill_seconds']:.0f}",
+            f"{row['gateway_mb']:.0f}",
+        )
+        for name, row in found["types"].items()
+    ]
+    yield table(("Type", *map(str.capitalize, columns), "Load time, s", "Gateway MB"), rows)
+
+
+def range_delete(found: Found) -> Section:
+    yield "## Prefix deletes\n"
+    yield (
+        f"`delete_prefix` removed {found['about']['options']['keys']:,} keys of 100 bytes from "
+        f"three nodes in {found['seconds']:.0f} s. Meanwhile, another client alternated puts and "
+        f"gets. Its p99 latency was {found['during_p99_ms']:.1f} ms, compared with "
+        f"{found['usual_p99_ms']:.1f} ms before and after the delete.\n"
+    )
