@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
+from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import InvalidArgument, NotAllowed, OutcomeUnknown, Unavailable
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.blocking import keys_of
@@ -59,7 +60,7 @@ class Request:
         self.answers: asyncio.Future[list[Reply] | None]
         self.answers = asyncio.get_running_loop().create_future()
         self.held: list[bytes] = []  # The request's keys that map to its lane.
-        self.is_started = False
+        self.trials: RetryPolicy | None = None  # The deadline of its round, once that has started.
         # Called when a started request is abandoned.
         self.on_abandoned: Callable[[], None] = lambda: None
 
@@ -110,9 +111,17 @@ class CommandBatcher:
         The timeout includes the wait for earlier rounds. Otherwise, the client could time out first
         and retry a command that is still going to run.
         """
-        timer = asyncio.get_running_loop().call_later(
-            self.runner.timeout + GRACE_SECONDS, _time_out, request
-        )
+        loop = asyncio.get_running_loop()
+
+        def on_timer(granted: float) -> None:
+            nonlocal timer
+            extension = 0.0 if request.trials is None else request.trials.extension
+            if extension - granted > GRACE_SECONDS:  # The round is large and making progress.
+                timer = loop.call_later(extension - granted, on_timer, extension)
+            else:
+                _time_out(request)
+
+        timer = loop.call_later(self.runner.timeout + GRACE_SECONDS, on_timer, 0.0)
         try:
             return await self.join(request)
         finally:
@@ -163,12 +172,13 @@ class CommandBatcher:
         """Run one round. After a conflict, the retry includes newly queued requests."""
         is_whole = any(each.is_whole for each in taken)
         some: list[Request] = []
+        trials = self.runner.start_timeout()
 
         def calls() -> list[Call]:
             _fill(taken, lane, is_whole)
             some[:] = _in_order([e for e in taken if e.is_wanted() and not e.answers.done()])
             for each in some:
-                each.is_started, each.on_abandoned = True, stop_if_abandoned
+                each.trials, each.on_abandoned = trials, stop_if_abandoned
             return [call for each in some for call in each.calls]
 
         def is_current() -> bool:
@@ -184,7 +194,7 @@ class CommandBatcher:
             async with asyncio.timeout(None) as scope:
                 try:
                     watched: dict[bytes, int] | None = {} if is_whole else None
-                    answers = await self.runner.run(calls(), watched, calls, is_current)
+                    answers = await self.runner.run(calls(), watched, calls, is_current, trials)
                 finally:
                     is_running = False
         except (ErrorReply, InvalidArgument, NotAllowed) as error:  # Nothing was applied.
@@ -212,9 +222,9 @@ class CommandBatcher:
 
 
 def _time_out(request: Request) -> None:
-    if request.is_started and request.has_scripts:
+    if request.trials is not None and request.has_scripts:
         return  # A script has its own time limit, which does not count toward the timeout.
-    if request.is_started and any(call.command.flags == "write" for call in request.calls):
+    if request.trials is not None and any(call.command.flags == "write" for call in request.calls):
         request.end(OutcomeUnknown("request timed out: the write may have been applied"))
     else:
         request.end(Unavailable("timed out behind other commands on this key: nothing was done"))

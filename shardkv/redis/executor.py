@@ -51,6 +51,7 @@ from shardkv.redis.locked_reads import holds, read_locked
 from shardkv.redis.script_rows import ScriptRows, version_checks
 from shardkv.redis.scripts import SCRIPTS, Scripts
 from shardkv.redis.segment_staging import stage
+from shardkv.redis.transaction import extra_seconds
 from shardkv.redis.value_cache import FRESH_SECONDS, ValueCache
 from shardkv.transactions import Version, Written
 from shardkv.types import KEEP, Append, Delete
@@ -114,6 +115,7 @@ class CommandExecutor:
         watched: Mapping[bytes, int] | None = None,
         anew: Callable[[], Sequence[Call]] | None = None,
         is_current: Callable[[], bool] = lambda: True,
+        trials: RetryPolicy | None = None,
     ) -> list[Reply] | None:
         """Run the commands in order and return their replies, any of which may be an `ErrorReply`.
 
@@ -124,6 +126,7 @@ class CommandExecutor:
                 to run in the next attempt.
             is_current: Called before each commit. If it returns False, some of the commands must no
                 longer run, and the attempt counts as a conflict.
+            trials: The result of `start_timeout`, for a caller that follows the deadline.
 
         Returns:
             The replies, or None if a watched key has changed.
@@ -133,7 +136,7 @@ class CommandExecutor:
             ShardKVError: The store returned an error.
         """
         seen: dict[bytes, ReadRow] = {}
-        trials, knocked = self._kv.trials(None), self._time()
+        trials, knocked = trials or self.start_timeout(), self._time()
         unsure = self._cached_rows(calls) if not watched else {}
         has_run = False
         snapshot: dict[bytes, ReadRow] = {}
@@ -355,6 +358,10 @@ class CommandExecutor:
         """The number of seconds after which a run gives up."""
         return self._kv.engine.seconds(None)
 
+    def start_timeout(self) -> RetryPolicy:
+        """Return the deadline of a run that starts now. Large runs extend it."""
+        return self._kv.trials(None)
+
     async def close(self) -> None:
         await cancel_and_wait(*self._background_tasks)
         await self._scripts.close()
@@ -436,6 +443,7 @@ class CommandExecutor:
     ) -> None:
         """Read these keys into `seen`, up to `READ_AT_ONCE` concurrently."""
         todo = list(names)
+        trials.allow(extra_seconds(len(seen) + len(todo)))
         size = sum([len(row.data or b"") for row in seen.values()]) if todo else 0
         for at in range(0, len(todo), READ_AT_ONCE):
             some = todo[at : at + READ_AT_ONCE]

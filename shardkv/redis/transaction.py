@@ -23,6 +23,12 @@ WATCHED_MAX: Final = LARGE_TRANSACTION_OPERATIONS_MAX
 """Maximum number of keys that one connection can watch."""
 FAILED_WATCH: Final = b""
 """A marker among the watched keys that makes EXEC fail. No stored key has this name."""
+KEYS_PER_EXTRA_SECOND: Final = 2000
+
+
+def extra_seconds(keys: int) -> int:
+    """Return how far beyond the timeout a transaction with this many keys may run."""
+    return keys // KEYS_PER_EXTRA_SECOND
 
 
 class KeyspaceQuery(NamedTuple):

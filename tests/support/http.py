@@ -54,7 +54,9 @@ class Answer:
         assert self.headers["content-type"] == "application/problem+json", self
         document = self.json()
         assert document["status"] == self.status, self
-        assert set(document) - {"operation"} == {"type", "title", "status", "detail"}, self
+        assert set(document) - {"operation", "deleted"} == {"type", "title", "status", "detail"}, (
+            self
+        )
         return str(document["type"]).removeprefix("/problems/")
 
 

@@ -109,6 +109,9 @@ class RetryPolicy:
         self._deadline = deadline
         self._rng = rng
         self._lost = 0
+        self._allowed = 0.0
+        self.extension = 0.0
+        """How far the deadline has been moved, in seconds."""
         self.turn: Sequence[bytes] = ()
         """The turn that is currently held, for `KeyQueues.leave`.
 
@@ -132,7 +135,17 @@ class RetryPolicy:
         started = self._clock()
         yield
         if not self._lost:
-            self._deadline += self._clock() - started
+            self._extend(self._clock() - started)
+
+    def allow(self, seconds: float) -> None:
+        """Move the deadline for a large operation. Only the largest allowance counts."""
+        if seconds > self._allowed:
+            self._extend(seconds - self._allowed)
+            self._allowed = seconds
+
+    def _extend(self, seconds: float) -> None:
+        self._deadline += seconds
+        self.extension += seconds
 
     def pause(self) -> float:
         """Return the backoff before the next attempt.

@@ -66,6 +66,21 @@ async def test_too_many_keys_are_rejected_before_any_is_read(world: World) -> No
         assert await client.ask(*commands) == "ERR transaction too large: the limit is 32768 keys"
 
 
+@pytest.mark.slow
+@story
+async def test_a_large_transaction_gets_more_time(world: World) -> None:
+    loop, client = asyncio.get_running_loop(), world.client()
+    timeout = world.account().runner.runner.timeout
+    for node in world.cluster.nodes.values():
+        node.crash()
+
+    begun = loop.time()
+    answer = await client.ask(mset([str(number) for number in range(4000)], ""))
+
+    assert answer.startswith("TRYAGAIN")
+    assert timeout + 1.9 < loop.time() - begun < timeout + 2.5
+
+
 @pytest.mark.release
 def test_ten_thousand_keys_in_mset_multi_and_a_script(tmp_path: Path) -> None:
     keys = [f"key:{number}" for number in range(10_000)]
