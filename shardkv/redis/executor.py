@@ -138,7 +138,7 @@ class CommandExecutor:
         seen: dict[bytes, ReadRow] = {}
         trials, knocked = trials or self.start_timeout(), self._time()
         unsure = self._cached_rows(calls) if not watched else {}
-        has_run = False
+        has_run, seed = False, self._clock()
         snapshot: dict[bytes, ReadRow] = {}
         found_before: list[bytes] = []  # The keys that scripts used in the previous attempt.
         try:
@@ -147,7 +147,7 @@ class CommandExecutor:
                 attempted = self._time()
                 wanted = [name for name in found_before if name not in snapshot]
                 await self._read(dict.fromkeys([*keys_to_read(calls, seen), *wanted]), seen, trials)
-                ran, refusal = await self._run_once(calls, seen, watched, trials)
+                ran, refusal = await self._run_once(calls, seen, watched, trials, seed)
                 has_run = has_run or any(call.name in SCRIPTS for call in calls)
                 if ran.missing:
                     await self._read(ran.missing, seen, trials)
@@ -201,13 +201,14 @@ class CommandExecutor:
         seen: dict[bytes, ReadRow],
         watched: Mapping[bytes, int] | None,
         trials: RetryPolicy,
+        seed: float,
     ) -> tuple[RunResult, ErrorReply | None]:
         """Run the commands on these rows. See `_run_scripts` for the result."""
         await self._read(_channels_to_count(calls, seen), seen, trials)
         with trials.uncounted():  # Commands and scripts have their own limits.
             if any(call.name in SCRIPTS for call in calls):
                 return await self._run_scripts(calls, seen, watched)
-            return self._ran(calls, seen, watched)
+            return self._ran(calls, seen, watched, seed)
 
     def _after_commit(
         self,
@@ -344,10 +345,11 @@ class CommandExecutor:
         calls: Sequence[Call],
         seen: Mapping[bytes, ReadRow],
         watched: Mapping[bytes, int] | None,
+        seed: float,
     ) -> tuple[RunResult, ErrorReply | None]:
         """Run commands that include no script on these rows. See `_run_scripts` for the result."""
         nonce = self._kv.rng.getrandbits(64)
-        rows = Rows(seen, self._clock(), self.remembered.segment, nonce=nonce)
+        rows = Rows(seen, self._clock(), self.remembered.segment, nonce=nonce, seed=seed)
         try:
             return rows.ran(execute_calls(calls, rows), watched or {}), None
         except SegmentMissing as refusal:
@@ -609,10 +611,12 @@ def _contended(checks: Sequence[Version], writes: Sequence[Written]) -> list[byt
 
 
 def _now_and_later(writes: Sequence[Written]) -> tuple[Sequence[Written], list[bytes]]:
-    """Split writes into those for the commit and the segments to delete afterward."""
-    dropped = [
-        _name(w.key) for w in writes if isinstance(w, Delete) and is_segment_key(_name(w.key))
-    ]
+    """Split writes into those for the commit and the segments to delete afterward.
+
+    A home is always deleted by the commit, because that is what starts the garbage collector.
+    """
+    deleted = [_name(write.key) for write in writes if isinstance(write, Delete)]
+    dropped = [n for n in deleted if (found := parse_segment_key(n)) and found[1] is not None]
     later = dropped[DROPPED_MAX:]
     if not later:
         return writes, later

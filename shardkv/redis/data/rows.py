@@ -7,7 +7,8 @@ advance. A script is too expensive to rerun, so its `Rows` has a loader that rea
 Every miss goes through `Rows.require`.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import cached_property, partial
@@ -18,6 +19,7 @@ import msgpack
 
 from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.redis.data.pubsub_messages import MESSAGE_SECONDS, prefix_of, stored
+from shardkv.redis.data.read_ahead import leaves_ahead
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.segment_writes import SegmentWrites
 from shardkv.redis.data.segments import is_segment_key, parse_segment_key, segment_key
@@ -124,6 +126,8 @@ class Rows:
         at_hand: Returns cached segments, which need not be read.
         load: Adds missing rows to `seen` during the run. Without it, a miss ends the run.
         nonce: A random number, from which the keys of new segments are derived.
+        seed: The seed of `rng`, by default `now`. A rerun must have the same seed, or it would pick
+            other members than those whose segments were just read.
 
     Attributes:
         db: The database of the current command.
@@ -138,6 +142,7 @@ class Rows:
         at_hand: Callable[[bytes], ReadRow | None] = lambda name: None,
         load: Loader | None = None,
         nonce: int = 0,
+        seed: float | None = None,
     ) -> None:
         self.now = now
         self.db = 0
@@ -148,6 +153,8 @@ class Rows:
         self._cached_rows = at_hand
         self._load = load
         self._nonce = nonce
+        self._seed = now if seed is None else seed
+        self._misses: dict[bytes, Counter[int]] = {}  # By home and segment number.
         # The collections that had segments when they were read.
         self._segmented: dict[bytes, Value] = {}
         self._is_segment_missing = False
@@ -159,8 +166,8 @@ class Rows:
 
     @cached_property
     def rng(self) -> Random:
-        """The RNG for commands that pick at random, seeded with the current time."""
-        return Random(self.now)
+        """The RNG for commands that pick at random."""
+        return Random(self._seed)
 
     @property
     def used(self) -> Collection[bytes]:
@@ -241,7 +248,9 @@ class Rows:
         names = [segment_key(home, number) for number in numbers]
         unknown = [name for name in names if name not in self._kept]
         cached = {name: self._seen.get(name) or self._cached_rows(name) for name in unknown}
-        self.require([name for name, row in cached.items() if row is None])
+        if absent := [name for name, row in cached.items() if row is None]:
+            self._misses.setdefault(home, Counter()).update(set(numbers))
+            self.require(absent)
         for name, known in cached.items():
             row = known or self._seen[name]
             segment = Segment(row.data) if row.value is None else row.value
@@ -367,7 +376,7 @@ class Rows:
                 with suppress(RowNotLoaded):  # Computing the writes may require more segments.
                     checks, writes = self.commit(watched)
                     return RunResult(answers, (), self.is_whole, checks, writes, self)
-            return RunResult([], tuple(self.missing))
+            return RunResult([], tuple(self.missing | dict.fromkeys(self._segments_ahead())))
         finally:
             self._release_trees()
 
@@ -376,6 +385,14 @@ class Rows:
         for value in self._segmented.values():
             for tree in value.trees:
                 tree.release()
+
+    def _segments_ahead(self) -> Iterator[bytes]:
+        """Yield the unread segments that the next run will most likely need as well."""
+        for value in self._segmented.values():
+            for tree in value.trees if value.home in self._misses else ():
+                for number in leaves_ahead(tree.root, self._misses[value.home]):
+                    if (name := segment_key(value.home, number)) not in self._seen:
+                        yield name
 
     def commit(self, watched: Mapping[bytes, int]) -> tuple[list[Version], list[Written]]:
         """Return the version checks and writes to commit.

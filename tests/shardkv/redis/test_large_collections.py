@@ -1,0 +1,142 @@
+"""Tests for unusual uses of large collections: random picks, long batches and long names."""
+
+import asyncio
+
+import pytest
+
+from shardkv.limits import KEY_BYTES_MAX
+from shardkv.redis import executor, segment_gc
+from shardkv.redis.commands.table import Call
+from shardkv.redis.data.segments import MARK, is_segment_key
+from shardkv.redis.data.values import pack_effects
+from shardkv.redis.segment_export import SegmentExporter
+from tests.support.redis_cluster import World, played, story
+from tests.support.redis_keys import Keys, needed, use_tiny_segments
+
+MEMBERS = [f"{at:04}" for at in range(600)]
+
+
+@pytest.fixture
+def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_tiny_segments(monkeypatch)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("tiny")
+def test_a_random_pick_reads_only_the_leaves_of_its_members(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    reads = []
+    read_segment = executor.CommandExecutor._segment
+
+    def counted(*arguments):
+        reads.append(arguments[1])
+        return read_segment(*arguments)
+
+    async def tell(world: World) -> None:
+        await world.client().ask(["SADD", "s", *MEMBERS])
+        monkeypatch.setattr(executor.CommandExecutor, "_segment", counted)
+        assert len(await world.client(1).ask("SRANDMEMBER s 4")) == 4
+
+    played(tell)
+    assert 0 < len(reads) <= 4 * 4  # The tree has four levels of segments.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "step"), [("lpop", 1), ("rpop", -1)])
+def test_many_pops_in_one_transaction_read_ahead(name: str, step: int) -> None:
+    store, items = Keys(), [b"%04d" % at * 250 for at in range(3_000)]
+    store.ask(b"RPUSH", b"q", *items)
+    store.rounds = store.reads = 0
+
+    assert store.run(*[Call(name, [b"q"])] * 1_000) == items[::step][:1_000]
+    assert store.rounds <= 10 and store.reads < 90  # The items fill 67 leaves.
+
+
+@pytest.mark.slow
+@story
+async def test_a_collection_with_the_longest_name_grows(world: World) -> None:
+    client, items = world.client(), ["x" * 20_000] * 3
+    keys = ["k" * (KEY_BYTES_MAX - 1) + end for end in "ab"]
+    for key in keys:
+        assert await client.ask(["RPUSH", key, *items]) == 3
+    await segment_gc.sweep(world.kv, b"{")
+
+    for key in keys:
+        assert await world.client(1).ask(["LRANGE", key, "0", "-1"]) == items
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("tiny")
+def test_deleting_several_collections_leaves_no_segment(monkeypatch: pytest.MonkeyPatch) -> None:
+
+    async def tell(world: World) -> None:
+        client = world.client()
+        for key in "abc":
+            await client.ask(["SADD", key, *MEMBERS[:60]])
+        await asyncio.sleep(1)
+        assert await client.ask("DEL a b c") == 3
+        await asyncio.sleep(1)
+        assert not [row.key async for row in world.kv.list("{")]
+
+    monkeypatch.setattr(executor, "DROPPED_MAX", 2)
+    played(tell)
+
+
+def test_a_long_list_of_version_0_3_is_read_and_modified() -> None:
+    store, home = Keys(), b"{q}/list/00000000000000ff"
+    parts = [[b"%d-%d" % (number, at) for at in range(5)] for number in range(12)]
+    for number, items in enumerate(parts):
+        store.stored[b"%b/%d" % (home, number)] = MARK + pack_effects([("RPUSH", *items)])
+    effects = [
+        ("LHOME", home, b"q", 11),
+        ("RPUSH", b"a", b"b"),
+        ("RPIECES", 0, 2, 5, *[each for number in range(1, 11) for each in (number, 0, 5)]),
+        ("LPOP", 3),
+        ("LPUSH", b"d", b"c"),
+        ("RPUSH", *parts[11]),
+        ("LCUT", 54, 5, 11),
+        ("RPOP", 2),
+        ("RPUSH", b"y", b"z"),
+        ("LPUT", 58, 0, b"between"),
+    ]
+    store.stored |= {home: b"q", b"q": (head := MARK + pack_effects(effects))}
+    middle = [item for items in parts for item in items][3:-2]
+    model = [b"c", b"d", *middle, b"y", b"between", b"z"]
+
+    assert store.ask(b"LRANGE", b"q", b"0", b"-1") == model
+    assert store.stored[b"q"] == head
+
+    assert store.ask(b"LPUSH", b"q", b"first") == len(model) + 1
+    assert b"%b/6" % home in needed(store.stored)  # The conversion has kept the segments.
+    store.ask(b"LSET", b"q", b"20", b"set")
+    store.ask(b"LINSERT", b"q", b"AFTER", b"7-4", b"inserted")
+    store.ask(b"LREM", b"q", b"0", b"9-2")
+    store.ask(b"LTRIM", b"q", b"12", b"-5")
+    model.insert(0, b"first")
+    model[20] = b"set"
+    model.insert(model.index(b"7-4") + 1, b"inserted")
+    model.remove(b"9-2")
+
+    assert store.ask(b"LRANGE", b"q", b"0", b"-1") == model[12:-4]
+    assert needed(store.stored) == {*filter(is_segment_key, store.stored)}
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("tiny")
+@story
+async def test_an_export_has_a_whole_collection_that_changes_meanwhile(world: World) -> None:
+    client, exported = world.client(), {}
+    await client.ask(["RPUSH", "q", *MEMBERS[:300]])
+    (head,) = [row async for row in world.kv.list("q", values=True)]
+
+    async for row in SegmentExporter(world.kv).complete(head):
+        if not exported:
+            await client.ask("LTRIM q 100 199")
+            await asyncio.sleep(1)
+        exported[row.key] = row.value
+
+    store = Keys()
+    store.stored = exported
+    assert store.ask(b"LRANGE", b"q", b"0", b"-1") == [each.encode() for each in MEMBERS[100:200]]
+    assert needed(exported) <= exported.keys()
