@@ -112,6 +112,7 @@ class CommandBatcher:
         and retry a command that is still going to run.
         """
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         def on_timer(granted: float) -> None:
             nonlocal timer
