@@ -85,7 +85,7 @@ KINDS: Final = {
 class Collection:
     """A key that holds the members with `size` consecutive numbers."""
 
-    def __init__(self, name: str, size: int, clients: Sequence[redis.Redis]) -> None:
+    def __init__(self, name: str, size: int, clients: Sequence[Any]) -> None:
         self._key, self._kind, self._size = f"{name}:{size}", KINDS[name], size
         self._is_indexed = name == "list"
         self._clients = clients
