@@ -177,7 +177,8 @@ def redis_collections(found: Found) -> Section:
         "nodes. One client sends one command at a time: directly, in a script, or through two "
         "gateways in turn. Reads are of random members (`HGET`, `SISMEMBER`, `ZRANK`, `LINDEX`, "
         "`XRANGE`), so most of them miss the gateway's cache. Writes add a member and remove the "
-        "oldest in turn. Members have 32 bytes and are loaded 5,000 at a time.\n"
+        "oldest in turn. Members have 32 bytes and are loaded 5,000 at a time. The last "
+        "column is the memory of one gateway after it has served that row and all earlier ones.\n"
     )
     columns = [name for name in next(iter(found["types"].values())) if "," in name]
     rows = [
