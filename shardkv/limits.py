@@ -34,7 +34,7 @@ TRANSACTION_BYTES_MAX: Final = 960 * KIB
 """Maximum total size of the keys and values in one command of a transaction."""
 LARGE_TRANSACTION_OPERATIONS_MAX: Final = 32_768
 LARGE_TRANSACTION_BYTES_MAX: Final = 16 * MIB
-"""Limits on a transaction that takes several commands (`client/txn/large.py`).
+"""Limits on a transaction that takes several commands (`shardkv/client/txn/large.py`).
 
 They bound how long its keys stay locked. Only the client checks them.
 """

@@ -40,12 +40,13 @@ decision, and then sends `Finish` itself. The protocol has the following propert
    aborted. A recovery advances the session counter by 2^32, so sessions from before it are
    recognizable. A command that would make a decision in such a session is rejected, unless its
    result is already recorded.
-7. *A large transaction is atomic although no command holds all of it* (`client/txn/large.py`). Each
-   of its *pieces* is a prepared part of its own, and a shard may hold several, even the home shard.
-   A `Finish` removes one piece, so it takes no longer than any other `Finish`. Its result is OK
-   only when the shard has no piece left, so the commit record outlives every piece. Each piece
-   keeps its locks until it is applied, which preserves property 3. Every replica finishes the
-   pieces in the order of their smallest keys, which depends only on the rows.
+7. *A large transaction is atomic although no command holds all of it*
+   (`shardkv/client/txn/large.py`). Each of its *pieces* is a prepared part of its own, and a shard
+   may hold several, even the home shard. A `Finish` removes one piece, so it takes no longer than
+   any other `Finish`. Its result is OK only when the shard has no piece left, so the commit record
+   outlives every piece. Each piece keeps its locks until it is applied, which preserves property 3.
+   Every replica finishes the pieces in the order of their smallest keys, which depends only on the
+   rows.
 
 Lock compatibility:
 

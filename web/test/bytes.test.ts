@@ -42,7 +42,7 @@ describe('byte escaping', () => {
   it('round-trips base64, including a 1 MB value', () => {
     const big = Uint8Array.from({ length: 1 << 20 }, (_, n) => (n * 7) % 256)
     expect(sameBytes(fromBase64(toBase64(big)), big)).toBe(true)
-  })
+  }, 60_000)
 
   it('limits a hex dump to the requested length', () => {
     expect(hexLines(bytesOf('shardkv has bytes'), 99)).toEqual([

@@ -66,6 +66,7 @@ kv                   KEYS     DEFERRED
 kv.2                 KEYS     DEFERRED
 kv.3                 KEYS     DEFERRED
 kv.4                 KEYS     DEFERRED
+kv.6                 KEYS     DEFERRED
 list                 KEYS     DEFERRED
 list.export          KEYS     DEFERRED
 list.range           KEYS     DEFERRED

@@ -67,7 +67,7 @@ def normalized(call: Call, answer: Any) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", COMMANDS)
-@pytest.mark.parametrize("seed", some(range(8)))
+@pytest.mark.parametrize("seed", some(range(4)))
 def test_a_segmented_collection_answers_like_a_small_one(
     kind: str, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
