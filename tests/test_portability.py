@@ -33,8 +33,8 @@ PORTABLE = {
         getpgrp getpid getppid getpriority getuid isatty kill killpg link listdir lseek major
         makedirs minor mkdir nice open path pathsep pipe posix_spawnp pread pwrite read
         register_at_fork rename replace scandir sep set_blocking set_inheritable setpgid
-        setpriority stat stat_result statvfs strerror truncate umask unlink urandom utime waitpid
-        waitstatus_to_exitcode walk write
+        setpriority stat stat_result statvfs strerror truncate umask unlink urandom utime wait4
+        waitpid waitstatus_to_exitcode walk write
     """,
     "socket": """
         AF_INET AF_INET6 AF_UNIX AF_UNSPEC AI_PASSIVE EAI_NONAME IPPROTO_IPV6 IPPROTO_TCP
@@ -46,10 +46,14 @@ PORTABLE = {
     "signal": """
         ITIMER_REAL SIGALRM SIGCHLD SIGCONT SIGHUP SIGINT SIGKILL SIGPIPE SIGQUIT SIGSTOP SIGTERM
         SIGTSTP SIGTTIN SIGTTOU SIGUSR1 SIGUSR2 SIGWINCH SIGXFSZ SIG_DFL SIG_IGN Signals
-        default_int_handler getitimer getsignal raise_signal set_wakeup_fd setitimer signal
+        ITIMER_PROF SIGPROF default_int_handler getitimer getsignal raise_signal set_wakeup_fd
+        setitimer signal
     """,
     "fcntl": "F_DUPFD_CLOEXEC F_GETFL F_SETFL LOCK_EX LOCK_NB LOCK_SH LOCK_UN fcntl flock",
-    "resource": "RLIMIT_AS RLIMIT_NOFILE RLIM_INFINITY getrlimit setrlimit",
+    "resource": """
+        RLIMIT_AS RLIMIT_NOFILE RLIM_INFINITY RUSAGE_CHILDREN RUSAGE_SELF getpagesize getrlimit
+        getrusage setrlimit
+    """,
     "time": """
         CLOCK_MONOTONIC clock_gettime gmtime localtime monotonic monotonic_ns perf_counter
         perf_counter_ns process_time sleep strftime thread_time time time_ns
@@ -66,6 +70,7 @@ LINUX_PATHS = {
     "raft/disk/process.py": "a lock's holder is not named; compaction keeps its priority",
     "shardkv/cli/supervisor.py": "processes are listed with ps",
     "shardkv/healing/load_meter.py": "load is measured as CPU time",
+    "shardkv/redis/process_usage.py": "INFO reports the peak memory as the current one",
     "shardkv/util/output_files.py": "/dev/fd is recognized too",
     "shardkv/util/portable.py": "a private temporary directory is used",
     "shardkv/process/standard_streams.py": "the shared descriptor is used",
