@@ -323,7 +323,9 @@ async def test_a_reader_whose_segments_are_dropped_meanwhile_reads_again(world: 
 
 @pytest.mark.release
 @pytest.mark.usefixtures("small")
-def test_a_queue_is_whole_wherever_its_gateway_dies() -> None:
+def test_a_queue_is_whole_wherever_its_gateway_dies(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(executor, "DROPPED_MAX", 0)  # Every segment is deleted after the commit.
+
     async def tell(world: World) -> None:
         other, lengths = world.client(), set()
         for step in range(1, 9):
