@@ -69,7 +69,7 @@ def flaw(material: Material) -> str:
     except ssl.SSLCertVerificationError as error:
         return f"the local certificate {certificate_problem(error)}"
     except ssl.SSLError as error:
-        return f"the local certificate cannot be used: {error.reason}"
+        return f"the local certificate cannot be used: {error.reason or error}"
     return ""
 
 

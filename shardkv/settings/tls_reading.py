@@ -147,7 +147,8 @@ def _check_ca(source: Source, certificates: list[str]) -> None:
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=certificate)
         except ssl.SSLError as error:
             which = f"certificate {number} of {len(certificates)} is corrupt"
-            raise ConfigError(f"tls_ca: {place(source)}: {which} ({error.reason})") from error
+            reason = f" ({error.reason})" if error.reason else ""
+            raise ConfigError(f"tls_ca: {place(source)}: {which}{reason}") from error
 
 
 def _check_pair(material: Material, chain: list[str], certificate: Source, key: Source) -> None:

@@ -173,6 +173,18 @@ def test_what_cannot_be_used_is_told_with_what_to_do(
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.parametrize("body", ["AAAA", "MAA=", "MIIB"])
+def test_a_corrupt_ca_is_reported_without_a_missing_reason(
+    body: str, good: TlsFiles, tmp_path: Path
+) -> None:
+    block = f"-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n"
+
+    with pytest.raises(ConfigError, match="certificate 1 of 1 is corrupt") as caught:
+        good._replace(ca=stored(tmp_path, "ca.crt", block)).read()
+
+    assert "None" not in str(caught.value)
+
+
 def test_a_certificate_must_name_where_the_nodes_are(good: TlsFiles) -> None:
     check_names(good, ["n1:7400", "n1:7401"])
     with pytest.raises(ConfigError, match=r"hosts 127\.0\.0\.1, 127\.0\.0\.2, so .* covers n1$"):
