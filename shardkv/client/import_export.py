@@ -9,12 +9,13 @@ import os
 import re
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, TypeVar
 
 from shardkv.client.txn.ttl_client import NO_TTL
 from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.file_errors import IsAFile
 from shardkv.interchange import native, redis_segments
 from shardkv.interchange.rows import (
     ExportResult,
@@ -151,16 +152,21 @@ async def with_ttls(store: "Clerk", rows: AsyncIterator[Listed]) -> AsyncIterato
 
 
 async def _current_rows(store: "Clerk", page: Sequence[Listed]) -> list[RowToExport]:
-    async def current(row: Listed) -> RowToExport | None:
+    async def current(row: Listed, is_reread: bool = False) -> RowToExport | None:
         key = row.key
         life = await store.life(key)
-        if life is not NO_TTL and life.version != row.version:  # Changed since it was listed.
-            value, version = await store.row_of(key)
-            life = await store.life(key)
-            if value is None or not life.version:
-                return None
-            row = Listed(key, version, value)
-        return RowToExport(row, None if life.left_ms is None else life.left_ms / 1000)
+        if life is NO_TTL or life.version == row.version:
+            return RowToExport(row, None if life.left_ms is None else life.left_ms / 1000)
+        if not life.version:
+            return None
+        # Separate reads may never agree on a busy key. The atomic read is not the first choice,
+        # because it rejects files and nodes before 0.3.0 do not support it.
+        if is_reread:
+            with suppress(IsAFile):
+                value, version, ttl = await store.get_with_ttl(key)
+                return None if value is None else RowToExport(Listed(key, version, value), ttl)
+        value, version = await store.row_of(key)
+        return None if value is None else await current(Listed(key, version, value), is_reread=True)
 
     checked = iter(await _all(current(row) for row in page if not isinstance(row, PermanentRow)))
     rows = [

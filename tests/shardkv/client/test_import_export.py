@@ -9,8 +9,9 @@ import pytest
 import shardkv
 from shardkv import aio
 from shardkv.cli.export_command import NAME, ExportWriter
-from shardkv.client.import_export import BATCH_ROWS
+from shardkv.client.import_export import BATCH_ROWS, with_ttls
 from shardkv.interchange.native import FilePart
+from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import Listed
 from shardkv.types import Version
 
@@ -41,6 +42,27 @@ def test_keys_and_ttls_are_restored(kv: shardkv.Store, tmp_path: Path, name: str
     }
     assert 0 < (kv.remaining("b/a/t") or 0) <= 60
     assert kv.remaining(b"b/a/\xff") is None
+
+
+def test_a_key_that_is_rewritten_continuously_is_exported_with_the_ttl_of_its_value(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    life, hours = aio.Store.life, iter(range(2, 10))
+
+    async def rewriting(kv: aio.Store, key: bytes) -> TtlResult:
+        ttl = next(hours)
+        await kv.put(key, str(ttl), ttl=3600 * ttl)
+        return await life(kv, key)
+
+    async def main() -> None:
+        async with aio.open(":memory:", shards=4) as kv:
+            await kv.put("k", "1", ttl=3600)
+            ((row, ttl),) = [each async for each in with_ttls(kv, kv.list(values=True))]
+        assert row.value is not None and ttl is not None
+        assert int(row.value) == round(ttl / 3600) > 1
+
+    monkeypatch.setattr(aio.Store, "life", rewriting)
+    asyncio.run(main())
 
 
 def test_a_failed_export_leaves_the_destination_alone(kv: shardkv.Store, tmp_path: Path) -> None:
