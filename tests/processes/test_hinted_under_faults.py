@@ -42,11 +42,11 @@ class PythonClient:
         self.name, self._kv = name, kv
 
     async def read(self, key: str) -> bytes | None:
-        return await self._kv.get(key, consistency="one")
+        return await self._kv.get(key, consistency="one", timeout=TIMEOUT_SECONDS)
 
     async def write(self, key: str, value: bytes | None) -> tuple[str, int]:
         """Return the node that hinted the write, or the version that the group gave it."""
-        taken = await self._kv.write_or_keep(key, value)
+        taken = await self._kv.write_or_keep(key, value, timeout=TIMEOUT_SECONDS)
         return taken.kept_by, taken.version
 
 
@@ -215,7 +215,7 @@ async def play(cluster: Cluster, stack: AsyncExitStack, seed: int) -> None:
     addresses = [node.client for node in nodes.values()]
     for at in range(len(addresses) + 1):
         endpoints = addresses[at:] + addresses[:at]
-        kv = await enter(shardkv.aio.connect(endpoints, timeout=TIMEOUT_SECONDS))
+        kv = await enter(shardkv.aio.connect(endpoints, timeout=60))
         clients.append(PythonClient(f"py{at}", kv))
     workload = Workload()
     ledger = workload.ledger
