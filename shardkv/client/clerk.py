@@ -814,9 +814,12 @@ class Clerk:
         data = None if value is None else pending.value
         told = await self.at_one_node(act, key_of(key), data, timeout)
         if told is None:
-            done: Version = await self._operations.run(pending, timeout)
-            if done:
-                self._acknowledged.append((pending.key, done, value is None))
+            writing, nodes = self._operations.run(pending, timeout), self._keepers
+            if nodes is not None and not nodes.knows_prefixes:  # The key may accept hinted writes.
+                done = await nodes.own.write_directly(key_of(key), data, writing)
+            else:
+                done = await writing
+                self.remember(pending.key, done, value is None)
             return HintedWriteResult(Version(0) if value is None else done)
         return HintedWriteResult(told.version, told.node if told.end is HintedStatus.KEPT else "")
 
@@ -830,8 +833,7 @@ class Clerk:
         """Send a read or write that needs no quorum to a single node.
 
         Returns:
-            The node's response, or None if no node accepts hinted writes for this key, in which
-            case the caller must use the key's group.
+            The response, or None if the caller must use the key's group (see `HintNodes.ask`).
         """
         self._operations.expect_open()
         seconds = self._operations.seconds(timeout)

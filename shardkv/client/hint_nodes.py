@@ -3,6 +3,15 @@
 The client stays with one node for as long as it responds, because only that node can return the
 writes hinted on it. A node that has not responded recently is probed first. A write is therefore
 rarely sent to an unresponsive node, which would leave its outcome unknown.
+
+Invariant: a slow or unavailable node never makes a client miss, or fail to supersede, a write that
+`OwnWrites` remembers. The key's group cannot help with that: it does not have a write that is still
+hinted, and an ordinary write has no stamp, so it turns the hinted one into a sibling. Once a node
+has reported that it accepts hints for a key, only another node's response changes that, and while
+no node responds:
+
+- a read returns the client's own write, and goes to the group only if there is none;
+- a write waits for a node, and fails with `Unavailable` at its timeout.
 """
 
 import asyncio
@@ -44,8 +53,10 @@ SURE_SECONDS: Final = 5.0
 ANSWER_SECONDS: Final = 6.0
 """Request timeout. A node waits a few seconds for the key's group, and then for its disk."""
 PAUSE_SECONDS: Final = 0.02
+SEARCH_PAUSE_SECONDS: Final = 0.1
+"""How long a write waits between searches that found no node."""
 NO_HINT_NODE: Final = HintQueueStatus("")
-"""The status used when no node accepts hinted writes, or none responds."""
+"""The status used when no node accepts hinted writes, or none has responded yet."""
 _NOT_TAKEN: Final = frozenset({"UNAVAILABLE", "RESOURCE_EXHAUSTED", "UNIMPLEMENTED"})
 """Status codes after which another node may accept the request."""
 
@@ -68,11 +79,23 @@ class HintNodes:
         self._about = NO_HINT_NODE
         self._heard_at = -inf
         self._looking: asyncio.Task[None] | None = None
+        self._denial: Refused | None = None  # An access denial during the latest search.
+        self._is_closed = False
+
+    @property
+    def knows_prefixes(self) -> bool:
+        """Whether the nodes have reported which keys accept hinted writes."""
+        return bool(self._about.prefixes) or self._heard_at > -inf
 
     async def ask(
         self, act: HintedOp, key: bytes, value: bytes | None, seconds: float
     ) -> HintedReply | None:
-        """Read or write a key through one node. Return None if no node accepts hints for it.
+        """Read or write a key through one node.
+
+        Returns:
+            The response, or None if the caller must use the key's group. That is the case if no
+            node is known to accept hints for the key, or if no node responds to a read of a key
+            that the client has not written.
 
         Raises:
             Unavailable: The write was neither applied nor stored as a hint.
@@ -81,13 +104,22 @@ class HintNodes:
             NotAllowed: The user lacks permission.
         """
         until = self._loop.time() + seconds
-        while True:
+        while not self._is_closed:
             if self._loop.time() > self._heard_at + SURE_SECONDS:
                 await self._look((until - self._loop.time()) / 2)
             home, left = self._home, until - self._loop.time()
-            if home is None or not self._about.covers(key) or left <= 0:
+            if not self._about.covers(key):
                 return None
+            if home is None or left <= 0:
+                if home is None and self._denial and (error := from_rpc_refusal(self._denial)):
+                    raise error
+                if act is HintedOp.GET:
+                    return self.own.recall(key)
+                await _pause_before_search(left)
+                continue
             own = self.own.last(key) if act is HintedOp.GET else self.own.begin(key)
+            if act is HintedOp.GET and own is not None and own.row is not None:
+                left = min(left, seconds / 2)  # Another node may have a newer value than `recall`.
             try:
                 told = await self._ask(home, act, key, value, min(left, ANSWER_SECONDS), own)
             except Unreachable:
@@ -108,7 +140,8 @@ class HintNodes:
                 if refusal.code == "INTERNAL" and act is not HintedOp.GET:
                     raise OutcomeUnknown(f"{home} failed: {refusal.message}") from None
                 raise from_rpc_refusal(refusal) or InvalidArgument(refusal.message) from None
-            self._heard_at = self._loop.time()
+            if self._home == home:  # A concurrent call may have given up on the node.
+                self._heard_at = self._loop.time()
             if _checked(told) is None:
                 return None
             if act is HintedOp.GET:
@@ -123,6 +156,7 @@ class HintNodes:
                     if told.end is HintedStatus.FORKED
                     else told
                 )
+        return None  # The caller's request to the group reports that the client is closed.
 
     async def _ask(
         self,
@@ -161,11 +195,16 @@ class HintNodes:
 
     async def _lose(self, node: Address) -> None:
         if self._home == node:
-            self._home, self._heard_at, self._old_until = None, -inf, -inf
+            self._leave()
         # The same node may be selected again and reject the retry.
         await asyncio.sleep(PAUSE_SECONDS)
 
+    def _leave(self) -> None:
+        """Give up on the current node. Its prefixes apply until a node responds."""
+        self._home, self._heard_at, self._old_until = None, -inf, -inf
+
     async def close(self) -> None:
+        self._is_closed = True
         await cancel_and_wait(self._looking)
 
     async def _look(self, seconds: float) -> None:
@@ -185,12 +224,16 @@ class HintNodes:
                 await asyncio.wait_for(ended.wait(), seconds)
 
     async def _find(self) -> None:
-        if self._home is not None and self._stay(await self._answers([self._home], LOOK_SECONDS)):
-            return
+        self._denial = None
+        if self._home is not None:
+            if self._stay(await self._answers([self._home], LOOK_SECONDS)):
+                return
+            self._leave()
         answers = await self._answers(self._nodes(), FIND_SECONDS)
-        if not self._stay(answers):
-            self._home, self._about = None, NO_HINT_NODE
-            self._heard_at = self._loop.time() if answers else -inf
+        if not answers:
+            self._leave()
+        elif not self._stay(answers):
+            self._home, self._about, self._heard_at = None, NO_HINT_NODE, self._loop.time()
 
     def _stay(self, answers: Mapping[Address, HintQueueStatus]) -> bool:
         """Select the first node that accepts hinted writes. Return False if there is none."""
@@ -244,9 +287,21 @@ class HintNodes:
         try:
             return await answer_of(self._transport, node, ABOUT, HintQueueStatus, seconds=seconds)
         except Refused as refusal:
+            if from_rpc_refusal(refusal) is not None:
+                self._denial = refusal
             return NO_HINT_NODE if refusal.code == "UNIMPLEMENTED" else None  # An older version.
         except (RpcError, BadAdmin):
             return None
+
+
+async def _pause_before_search(left: float) -> None:
+    """Wait before a write searches for a node again, or raise `Unavailable` if no time is left."""
+    if left <= SEARCH_PAUSE_SECONDS:
+        raise Unavailable(
+            "no node that accepts hinted writes responded in time; the write was not applied. "
+            "Check that the nodes are reachable, or retry with a longer timeout"
+        )
+    await asyncio.sleep(SEARCH_PAUSE_SECONDS)
 
 
 def _checked(told: HintedReply) -> HintedReply | None:

@@ -6,8 +6,8 @@ the state in which its last write left the key, and a stamp that orders its writ
 
 A write must not supersede a value that the program failed to see, or a read-modify-write would lose
 an update. A read with `consistency="one"` therefore returns the client's own last write while the
-node is behind it. If any `get` returns something else, the client forgets its write, and the next
-write starts with a new writer ID.
+node is behind it, or while no node responds. If any `get` returns something else, the client
+forgets its write, and the next write starts with a new writer ID.
 
 Memory is bounded. Forgetting a write is always safe: at worst it leaves a sibling. This module
 performs no I/O.
@@ -99,6 +99,24 @@ class OwnWrites:
             )
         self._saw(key, before, Row(told.value, told.version))
         return told._replace(end=HintedStatus.DONE)
+
+    def recall(self, key: bytes) -> HintedReply | None:
+        """Return the client's own write as the response to a read that no node has answered."""
+        own = self.last(key)
+        if own is None or own.row is None:
+            return None
+        return HintedReply(HintedStatus.DONE, own.row.version, own.row.value)
+
+    async def write_directly(
+        self, key: bytes, value: bytes | None, writing: Awaitable[Version]
+    ) -> Version:
+        """Return and record the result of a write with `one` that goes to the key's group."""
+        own = self.begin(key)
+        done = await writing
+        base = Base(Version(0), done or own.base.position) if value is None else Base(done)
+        told = HintedReply(HintedStatus.DONE, base.version, base=base)
+        self.acknowledged(key, own.stamp, value, told)
+        return done
 
     async def watch(self, key: bytes, reading: Awaitable[Row]) -> Row:
         """Return and record the result of a read that goes to the key's group."""

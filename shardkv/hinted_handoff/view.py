@@ -4,13 +4,17 @@ Reads with `consistency="one"` return the same state, so a hinted write replaces
 through this node shows. The state comes from a local replica or, if there is none, from any replica
 that responds. A replica may lag behind a write that this node has acknowledged, so the node also
 remembers its recent writes.
+
+An ordinary read does not show who wrote a key or when it was deleted, so a client cannot tell from
+its result whether the node is behind the client's own write. A reader that sends a stamp therefore
+gets such a result only while its key's group has a 0.3.0 member.
 """
 
 import asyncio
 from contextlib import suppress
 from typing import Final
 
-from labrpc.errors import RpcError
+from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
 from shardkv.client.clerk import Clerk
@@ -91,7 +95,7 @@ class NodeView:
                 row = await self._clerk.row_of(key, seconds)
                 if found is self._recent.get(key) and row.version != found.base.version:
                     self._forget(key)
-                    return _of_row(row)
+                    return found if reader.writer else _of_row(row)
         return found
 
     def wrote(self, key: bytes, write: Hint, result: Base) -> None:
@@ -109,18 +113,28 @@ class NodeView:
 
     async def _remote(self, key: bytes, seconds: float, reader: Stamp) -> KeyState:
         """Read a key from any node that has a replica of it."""
+        older: set[Address] = set()
         try:
             async with asyncio.timeout(seconds):
-                found = await self._peek_any(key, reader)
-                # A 0.3.0 node serves only ordinary stale reads, which lack the horizon.
-                return found or _of_row(await self._clerk.near_row_of(key))
+                while (found := await self._peek_any(key, reader, older)) is None:
+                    # A 0.3.0 node serves only ordinary stale reads, which lack the horizon. This
+                    # read also refreshes the configuration if the shard has moved.
+                    row = await self._clerk.near_row_of(key)
+                    if older or not reader.writer:
+                        return _of_row(row)
+                    await asyncio.sleep(HEDGE_SECONDS)
+                return found
         except TimeoutError:
             raise Unavailable(
                 "this node has no replica of the key, and no other replica responded"
             ) from None
 
-    async def _peek_any(self, key: bytes, reader: Stamp) -> KeyState | None:
-        """Query the members of the key's group, the leader first, and return the first result."""
+    async def _peek_any(self, key: bytes, reader: Stamp, older: set[Address]) -> KeyState | None:
+        """Query the members of the key's group, the leader first, and return the first result.
+
+        Args:
+            older: Receives the members that do not support the query.
+        """
         view = await self._network.view(False, True)
         if view is None:
             return None
@@ -129,7 +143,7 @@ class NodeView:
         members = sorted(self._network.members(view, gid), key=lambda member: member != leader)
         ended: asyncio.Queue[asyncio.Task[KeyState | None]] = asyncio.Queue()
         peeks = [
-            asyncio.create_task(self._peek(member, key, reader, HEDGE_SECONDS * rank))
+            asyncio.create_task(self._peek(member, key, reader, HEDGE_SECONDS * rank, older))
             for rank, member in enumerate(members)
         ]
         for peek in peeks:
@@ -143,13 +157,17 @@ class NodeView:
         return None
 
     async def _peek(
-        self, node: Address, key: bytes, reader: Stamp, delay: float
+        self, node: Address, key: bytes, reader: Stamp, delay: float, older: set[Address]
     ) -> KeyState | None:
         await asyncio.sleep(delay)
         question = encode_question(Question(HintedOp.PEEK, key, None, 1, stamp=reader), KEEP_2)
         try:
             body = await self._network.transport.call(node, KEEP_2, question, timeout=PEEK_SECONDS)
             told = decode_hinted_reply(body, KEEP_2)
+        except Refused as refusal:
+            if refusal.code != "UNAVAILABLE":  # the node is neither starting nor stopping
+                older.add(node)
+            return None
         except (RpcError, BadFrame):
             return None  # another member may respond
         if told.end is HintedStatus.SUPERSEDED:  # the state is an earlier write of the reader

@@ -133,7 +133,7 @@ def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> Non
 def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes | None) -> None:
     async def story(sides: Sides) -> None:
         kv, keepers = sides.here, [keeper_of(sides, name) for name in sides.cluster.nodes]
-        await kv.put(OLD, "first", consistency="one")
+        await sides.there.put(OLD, "first")
         await asyncio.sleep(1)
         for keeper in keepers:
             keeper.is_stopping = True
@@ -144,6 +144,7 @@ def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes
         await isolate_every_node(sides)
         assert keeper_of(sides, "n2").peek(OLD).value == b"first"
 
+        assert await kv.get(OLD, consistency="one") == value
         assert (await kv.write_or_keep(OLD, "third")).kept_by == "n2"
         await deliver_in_order(sides, "n1")
         assert await sides.values(OLD) == (b"third", [])
