@@ -37,6 +37,13 @@ class Unknown(RpcError):
     """The request was sent but no response arrived in time, so its outcome is unknown."""
 
 
+def with_address(address: str, failure: object) -> str:
+    """Return a failure's text, prefixed with the peer's address unless it already names it."""
+    text = str(failure)
+    is_named = any(word.rstrip(":,;") == address for word in text.split())
+    return text if is_named else f"{address}: {text}"
+
+
 class CannotListen(OSError):
     """A port could not be opened, and the server was not started."""
 

@@ -13,7 +13,7 @@ from random import Random
 from typing import Final
 
 from labrpc.address_book import book_of
-from labrpc.errors import Refused, Unknown, Unreachable
+from labrpc.errors import Refused, Unknown, Unreachable, with_address
 from labrpc.transport import Address, Transport
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.addresses import record_addresses
@@ -494,12 +494,12 @@ class ControllerClient:
         try:
             reply = decode_reply(await self._transport.call(to, method, body, timeout=seconds))
         except Unreachable as unreachable:
-            attempts.last = f"{to}: {unreachable}"
+            attempts.last = with_address(to, unreachable)
             self._rejections.silent(to, self._loop.time())
             return None
         except Unknown as unknown:
             attempts.may_be_done = True
-            attempts.last = f"{to}: {unknown}"
+            attempts.last = with_address(to, unknown)
             self._rejections.silent(to, self._loop.time())
             return None
         except Refused as refused:

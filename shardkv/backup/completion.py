@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from labrpc.errors import Refused, RpcError
+from labrpc.errors import Refused, RpcError, with_address
 from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
@@ -45,7 +45,7 @@ async def report_completion(transport: Transport, nodes: Iterable[str]) -> str:
             await answer_of(transport, address, DONE, Nothing, seconds=RECORD_SECONDS + 1)
         except (RpcError, BadAdmin) as error:
             if not (isinstance(error, Refused) and error.code == "UNIMPLEMENTED"):
-                why = f"{address}: {error}"
+                why = with_address(address, error)
         else:
             return ""
     return why or "the nodes run an older version"

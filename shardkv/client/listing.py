@@ -28,7 +28,7 @@ from typing import ClassVar, Final, NamedTuple
 
 import msgpack
 
-from labrpc.errors import Refused, RpcError
+from labrpc.errors import Refused, RpcError, with_address
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
@@ -334,7 +334,7 @@ class PageFetcher:
         self, gid: GroupId, to: Address, trouble: str, members: Sequence[Address]
     ) -> tuple["SortedRun", RetryAction]:
         """Record a member's failure, so that the next request goes to another member."""
-        self._route.trouble = f"{to}: {trouble}"
+        self._route.trouble = with_address(to, trouble)
         return NO_RUN, RetryAction.REFRESH if self._route.in_vain(
             gid, to, members
         ) else RetryAction.PAUSE

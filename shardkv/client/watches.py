@@ -32,7 +32,7 @@ from random import Random
 from types import TracebackType
 from typing import Any, Final, NamedTuple
 
-from labrpc.errors import Refused, RpcError
+from labrpc.errors import Refused, RpcError, with_address
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
@@ -487,7 +487,7 @@ class Feed:
                 raise denied from None
             if isinstance(error, Refused) and error.code == "INVALID_ARGUMENT":
                 raise InvalidArgument(error.message) from None
-            self._route.trouble = f"{to}: {str(error) or 'request timed out'}"
+            self._route.trouble = with_address(to, str(error) or "request timed out")
             if isinstance(error, Refused) and error.code == "UNIMPLEMENTED":
                 self._route.trouble = f"{to} runs a version that does not support watches"
             await self._member_failed(view, gid, shards, to, members)

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from random import Random
 from typing import Final, NamedTuple
 
-from labrpc.errors import Refused, RpcError, Unreachable
+from labrpc.errors import Refused, RpcError, Unreachable, with_address
 from labrpc.transport import Address, Transport
 from raft.host.tracing import TRACES_MAX
 from raft.types import GroupId
@@ -280,7 +280,7 @@ class LeaderLink(Link[Pending]):
             self._heard = True
             self._on_refused(to, batch, outcome)
         else:
-            self.trouble = f"{to}: {outcome}"
+            self.trouble = with_address(to, outcome)
             if not isinstance(outcome, Unreachable):
                 self._on_silence(batch, attempt.frame_bytes)
                 if attempt.seconds > CALL_SECONDS / 2:  # A slow node, not a dead process.

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Final
 
-from labrpc.errors import Refused, Unknown, Unreachable
+from labrpc.errors import Refused, Unknown, Unreachable, with_address
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardkv.access.rules import from_rpc_refusal
@@ -257,7 +257,7 @@ class ReplicaLink(Link[ReadPending]):
 
     def _in_vain(self, to: Address, batch: Sequence[ReadPending], trouble: str) -> None:
         """Retry reads on the other members after this member has failed them."""
-        self.trouble = f"{to}: {trouble}"
+        self.trouble = with_address(to, trouble)
         self._passed_over[to] = self._loop.time() + PASSED_OVER_SECONDS
         most = max(len(self._members), 1)
         went_round = False
