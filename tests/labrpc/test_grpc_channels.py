@@ -91,12 +91,11 @@ def test_a_peer_that_takes_nothing_in_costs_frames_and_never_time(go: Run) -> No
                 assert channel.queued_bytes <= bound
                 assert sent < 10_000
 
-            waiting = asyncio.create_task(channel.drained())
-            await asyncio.sleep(0)
-            assert not waiting.done()
+            # The sockets may take more at any time, so do not yield between the check and the wait.
+            assert channel.queued_bytes > bound / 2
             wire.flow()
             async with asyncio.timeout(SOON):
-                await waiting
+                await channel.drained()
             assert channel.queued_bytes < bound / 2
             await until(lambda: len(got) == 1 + sent)
             assert [int.from_bytes(frame[:8], "big") for frame in got] == list(range(1 + sent))
@@ -177,13 +176,16 @@ def test_a_waiter_for_room_is_told_when_the_connection_is_lost() -> None:
         async with (
             server() as peer,
             Wire(peer.address) as wire,
-            client(channel_queued_bytes_max=64 * KIB) as me,
+            # Half of this queue is more than the sockets can buffer, so it never drains by itself.
+            client(channel_queued_bytes_max=64 * BODY_BYTES_MAX) as me,
         ):
             channel = me.channel(wire.address)
             channel.send(b"a")
             await until(lambda: channel.connected)
             wire.stall()
-            await until(lambda: not channel.send(bytes(16 * KIB)))
+            frame = bytes(BODY_BYTES_MAX)
+            while channel.send(frame):
+                pass
             waiting = asyncio.create_task(channel.drained())
             await asyncio.sleep(0)
             assert not waiting.done()

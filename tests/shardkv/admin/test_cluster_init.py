@@ -201,11 +201,9 @@ def test_a_node_whose_directory_is_gone_is_not_made_anew(tmp_path: Path) -> None
 
 @pytest.fixture
 def taken() -> Iterator[int]:
-    """A port that somebody listens on, of n1's peers."""
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        listener.listen()
-        yield listener.getsockname()[1]
+    """The peer port of n1, with a listener on it. The rest of its reserved block is free."""
+    with socket.create_server(("127.0.0.1", PORT + 1)):
+        yield PORT + 1
 
 
 def test_a_port_in_use_is_found_before_anything_is_made(tmp_path: Path, taken: int) -> None:

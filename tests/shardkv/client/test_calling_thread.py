@@ -337,9 +337,30 @@ def test_a_call_on_a_connection_that_the_node_has_closed_fails_definitely(world:
 
 
 def test_a_write_that_a_stopping_node_rejects_fails_definitely(world: World) -> None:
-    world.on_loop(world.nodes[0].server.work.close)
-    with pytest.raises(Unavailable):
-        world.kv.put("k", "v", timeout=0.1)
+    """The test expires the write between two attempts.
+
+    A real deadline may pass while a retry is in flight, and the outcome is then rightly unknown.
+    """
+    engine, stopping = world.kv._own.engine, world.nodes[0]
+
+    def was_rejected_again() -> bool:
+        is_waiting = any(write.sent > 1 and not write.in_flight for write in engine._pending)
+        return is_waiting and stopping.address in engine._links[1].trouble
+
+    async def expire() -> None:
+        await until(was_rejected_again)
+        engine._expired(*engine._pending)
+
+    world.on_loop(stopping.server.work.close)
+    with ThreadPoolExecutor(1) as thread:
+        writing = thread.submit(world.kv.put, "k", "v")
+        world.on_loop(expire)
+        with pytest.raises(Unavailable) as failed:
+            writing.result()
+
+    assert str(failed.value) == (
+        f"request timed out ({stopping.address}: this node is shutting down): nothing was done"
+    )
     assert world.store.value(b"k") is None
 
 

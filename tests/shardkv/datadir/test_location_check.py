@@ -11,6 +11,7 @@ import pytest
 from raft.errors import DataUnusable
 from shardkv.cli.main import run
 from shardkv.datadir import location_check, node_directory
+from tests.support.ports import free_base_port
 
 
 def a_file(place: Path) -> str:
@@ -95,11 +96,8 @@ def test_a_port_that_is_in_use_is_no_matter_of_the_place(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """It is also an OSError, so `up` used to blame the data directory and exit with status 4."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        port = str(taken.getsockname()[1])
-
+    port = str(free_base_port(1))
+    with socket.create_server(("127.0.0.1", int(port))):
         status = run(["up", "--nodes", "1", "--base-port", port, "--data", str(tmp_path / "d")])
 
     assert status == 5

@@ -3,7 +3,8 @@
 import asyncio
 import json
 import os
-import threading
+import select
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -84,14 +85,18 @@ def test_a_disk_that_takes_nothing_holds_nobody_up(tmp_path: Path) -> None:
         for _ in range(8):
             writer.put(bytes(WAITING_BYTES_MAX // 4))
 
-    door = threading.Thread(target=lines, daemon=True)
-    door.start()
-    try:
-        wait_for(lambda: not door.is_alive(), "the door to go on", 5)
-        assert writer.lost == 4
-    finally:
-        os.close(reading)
-        writer.close()
+    # If `put` blocks, closing the pipe makes it raise. The future keeps that error in this test.
+    with ThreadPoolExecutor(1) as endpoint:
+        putting = endpoint.submit(lines)
+        try:
+            wait_for(putting.done, "all lines are queued or dropped", 5)
+            putting.result()
+            assert writer.lost == 4
+            # A writer that opened the pipe after its reader had closed it would block forever.
+            assert select.select([reading], [], [], SOON)[0]
+        finally:
+            os.close(reading)
+            writer.close(SOON)
 
 
 def test_lines_that_found_no_file_are_counted_in_it_once_there_is_one(tmp_path: Path) -> None:
