@@ -85,8 +85,11 @@ class ConvergenceChecker:
         self._loop = asyncio.get_running_loop()
         self._healed = self._loop.time()
         self._gids = list(cluster.placement)
-        for watcher in cluster.watchers.values():
-            watcher.healed = True
+        self._set_healed(True)
+
+    def _set_healed(self, is_healed: bool) -> None:
+        for watcher in self._cluster.watchers.values():
+            watcher.healed = is_healed
 
     @property
     def answer_seconds(self) -> float:
@@ -296,6 +299,7 @@ class ConvergenceChecker:
         cluster, workload, longest = self._cluster, self._workload, self._longest
         began = self._loop.time()
         until = began + (FLAP_SETTLES_E + FLAP_E) * longest
+        self._set_healed(False)  # Each cut can interrupt a snapshot, which is then sent again.
         flapping = [asyncio.ensure_future(self._flap(node, rng, until)) for node in outsiders]
         windows = [0, 0]
         await asyncio.sleep(FLAP_SETTLES_E * longest)
@@ -313,6 +317,7 @@ class ConvergenceChecker:
         await asyncio.gather(*[ask(client) for client in range(self._clients)])
         await asyncio.gather(*flapping)
         cluster.network.heal()
+        self._set_healed(True)
         cluster.observer.probe("outsiders flapped")
         if windows[0] < AVAILABLE * windows[1] - 1:
             raise InvariantBroken(
