@@ -124,13 +124,13 @@ class Account:
         self.waiters = Waiters(self.kv, self.runner)
         self.channels = Channels(self.kv, audience, clock)
         self.subscribers = SubscriberCounts(self.kv, audience, lambda: self.who)
-        runner.audience = self.subscribers.receivers
+        runner.reader.count_subscribers = self.subscribers.receivers
         self.counters = Counters(self.kv)
         self._sweeping = start_background_task(
             sweep_forever(self.kv), "garbage collection of list segments has stopped"
         )
         self.listing = KeyspaceScanner(self.kv, rng)
-        runner.listed = self.listing.row
+        runner.reader.list_keys = self.listing.row
         self.connections: dict[Connection, None] = {}
         self.was_used = False
         self.hints: dict[bytes, bytes] = {}

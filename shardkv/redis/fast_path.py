@@ -21,7 +21,8 @@ from shardkv.redis.data.replies import OK, Reply
 from shardkv.redis.data.rows import A_FILE, ReadRow, Rows, store_key
 from shardkv.redis.data.segments import MARK
 from shardkv.redis.data.values import is_segmented
-from shardkv.redis.executor import execute_calls, expiry_from_ttl, overwrites
+from shardkv.redis.evaluation import execute_calls, overwrites
+from shardkv.redis.row_reader import expiry_from_ttl
 from shardkv.redis.value_cache import ValueCache
 from shardkv.transactions import Version
 from shardkv.types import Delete

@@ -19,7 +19,7 @@ from shardkv.redis.commands import lua  # Import eagerly, so that startup fails 
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow, Rows, RunResult
 from shardkv.redis.data.segments import is_segment_key
-from shardkv.redis.executor import execute_calls
+from shardkv.redis.evaluation import execute_calls
 from shardkv.redis.script_frames import (
     HEAD,
     RowRequest,

@@ -6,21 +6,25 @@ that version.
 """
 
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 from shardkv.limits import MIB
 from shardkv.redis.data.rows import ReadRow
-from shardkv.redis.data.tree import Leaf
+from shardkv.redis.data.structures import Keyed, Value
+from shardkv.redis.data.tree import Leaf, Node
 from shardkv.redis.data.values import Segment
 
 CACHE_BYTES_MAX: Final = 64 * MIB
-OBJECT_BYTES: Final = 500
+ENTRY_BYTES: Final = 1500
 """Estimated fixed memory overhead of a cached value."""
-WEIGHT: Final = 4
-"""Estimated bytes of memory per stored byte of a cached value."""
-ITEM_BYTES: Final = 100
-"""Estimated memory overhead of an item in a cached leaf."""
+OBJECT_BYTES: Final = 48
+"""Estimated memory overhead of a string, number or tuple in a decoded value."""
+CHILD_BYTES: Final = 400
+"""Estimated memory of a branch's reference to a child, without its pending changes."""
+MEMBER_BYTES: Final = 128
+"""Estimated memory overhead of a member in the dictionary of a small collection."""
 FRESH_SECONDS: Final = 0.1
 """How long a cached expiry time is trusted without querying the leader again.
 
@@ -30,10 +34,13 @@ could then go to a key that is already due to expire, and expire with it.
 
 
 class CacheEntry(NamedTuple):
-    """A cached row, and when its TTL was last read from the store, in seconds since the epoch."""
+    """A cached row."""
 
     row: ReadRow
-    asked: float
+    read_at: float
+    """When the row's TTL was last read from the store, in seconds since the epoch."""
+    size: int
+    """The estimated memory that the row occupies."""
 
 
 class ValueCache:
@@ -65,27 +72,48 @@ class ValueCache:
         """Remove and return a key's entry, for a caller that may modify the value."""
         known = self._known.pop(name, None)
         if known is not None:
-            self._bytes -= _weight(known)
+            self._bytes -= known.size
         return known
 
-    def keep(self, name: bytes, row: ReadRow, asked: float) -> None:
+    def keep(self, name: bytes, row: ReadRow, read_at: float) -> None:
         """Cache a row whose decoded value matches its stored bytes."""
         assert row.value is not None and row.value.data is row.data and not row.value.effects
         self.take(name)
-        known = self._known[name] = CacheEntry(row, asked)
-        self._bytes += _weight(known)
+        size = _estimate_memory(row.data or b"", row.value)
+        self._known[name] = CacheEntry(row, read_at, size)
+        self._bytes += size
         while self._bytes > self._bytes_max:
             self.take(next(iter(self._known)))
 
-    def keep_all(self, rows: Mapping[bytes, ReadRow], asked: float) -> None:
+    def keep_all(self, rows: Mapping[bytes, ReadRow], read_at: float) -> None:
         """Cache all rows that have an unmodified decoded value."""
         for name, row in rows.items():
             if row.value is not None and not row.value.effects:
-                self.keep(name, row, asked)
+                self.keep(name, row, read_at)
 
 
-def _weight(known: CacheEntry) -> int:
-    size, value = len(known.row.data or b""), known.row.value
-    if isinstance(value, Segment) and isinstance(value.node, Leaf):
-        return OBJECT_BYTES + 2 * size + ITEM_BYTES * len(value.node)
-    return OBJECT_BYTES + WEIGHT * size
+def _estimate_memory(data: bytes, value: Value) -> int:
+    """Estimate the bytes that a stored value and its decoded form occupy.
+
+    The decoded form of short elements is many times their stored size, so this counts objects.
+    """
+    size = ENTRY_BYTES + 2 * len(data)
+    if isinstance(value, Segment):
+        return size if value.node is None else size + _overhead(value.node)
+    if isinstance(value, Keyed) and not value.home:
+        size += MEMBER_BYTES * len(value)
+    return size + sum([_overhead(tree.root) for tree in value.trees])
+
+
+def _overhead(node: Node) -> int:
+    """Estimate the memory overhead of a node's objects, from a sample of its items."""
+    if isinstance(node, Leaf):
+        middle = slice(len(node) // 2, len(node) // 2 + 1)
+        return OBJECT_BYTES * len(node) * _count_objects([*node.keys[middle], *node.values[middle]])
+    buffers = [child.pending for child in node.children if child.pending]
+    objects = _count_objects(list(islice(buffers[0].items(), 1))) if buffers else 0
+    return CHILD_BYTES * len(node.children) + OBJECT_BYTES * objects * sum(map(len, buffers))
+
+
+def _count_objects(items: Sequence[object]) -> int:
+    return len(items) + sum([_count_objects(i) for i in items if isinstance(i, (tuple, list))])

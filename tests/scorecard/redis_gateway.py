@@ -52,7 +52,8 @@ _ROWS = (
         "Q09", "segments are deleted before the commit that drops them",
         "segments.py::test_a_queue_is_whole_wherever_its_gateway_dies",
         "executor", "begun = self._time()",
-        "await segment_gc.delete(self._kv, later); begun = self._time()",
+        "from shardkv.redis import segment_gc; await segment_gc.delete(self._kv, later); "
+        "begun = self._time()",
     ),
     (
         "Q11", "the keys of a channel have no hash tag",

@@ -18,7 +18,7 @@ from shardkv.redis.data.segments import (
 )
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.values import CorruptValue, decode_value
-from shardkv.redis.executor import execute_calls, keys_to_read
+from shardkv.redis.evaluation import execute_calls, keys_to_read
 from shardkv.types import Append, Delete, Put
 
 

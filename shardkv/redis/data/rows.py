@@ -299,7 +299,7 @@ class Rows:
         """Publish a message with the commit, and return its subscriber count on this gateway.
 
         The count is loaded like a row, under the channel's key prefix. The message is written under
-        the same prefix, to which `executor.py` appends a stamp.
+        the same prefix, to which `committer.py` appends a stamp.
         """
         prefix = prefix_of(channel)
         self.require((prefix,))

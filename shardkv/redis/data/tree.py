@@ -210,7 +210,12 @@ class Tree:
         while isinstance(node, Branch):
             at = node.index(key)
             before += sum([child.count for child in node.children[:at]])
-            (node,) = self.open([node.children[at]], node.height - 1)
+            child = node.children[at]
+            if child.node is None:  # Counting the pending changes is cheaper than applying them.
+                before += sum([delta for each, (_, delta) in child.pending.items() if each < key])
+                (node,) = self._stored([child], node.height - 1)
+            else:
+                node = child.node
         return before + bisect_left(node.keys, key)
 
     def slice(self, start: int, stop: int) -> list[Item]:

@@ -63,14 +63,14 @@ async def test_a_watched_key_that_is_there_only_while_it_is_read_counts_as_writt
 ) -> None:
     async with opened(tmp_path) as (kv, runner):
         await ask(CommandExecutor(kv, time.time), "HSET h a 1")
-        read = type(kv).get_living
+        read = type(kv).get_with_ttl
 
         async def read_and_delete(clerk: Clerk, name: bytes, **more: Any) -> Any:
             row = await read(clerk, name, **more)
             await clerk.delete(name)
             return row
 
-        monkeypatch.setattr(type(kv), "get_living", read_and_delete)
+        monkeypatch.setattr(type(kv), "get_with_ttl", read_and_delete)
 
         assert await runner.run([Call("hset", [b"h", b"b", b"2"])], {b"h": 0}) is None
         assert await kv.get("h") is None

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.redis import executor, segment_gc
+from shardkv.redis import committer, evaluation, row_reader, segment_gc
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.segments import MARK, is_segment_key
 from shardkv.redis.data.values import pack_effects
@@ -27,7 +27,7 @@ def test_a_random_pick_reads_only_the_leaves_of_its_members(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     reads = []
-    read_segment = executor.CommandExecutor._segment
+    read_segment = row_reader.RowReader._segment
 
     def counted(*arguments):
         reads.append(arguments[1])
@@ -35,7 +35,7 @@ def test_a_random_pick_reads_only_the_leaves_of_its_members(
 
     async def tell(world: World) -> None:
         await world.client().ask(["SADD", "s", *MEMBERS])
-        monkeypatch.setattr(executor.CommandExecutor, "_segment", counted)
+        monkeypatch.setattr(row_reader.RowReader, "_segment", counted)
         assert len(await world.client(1).ask("SRANDMEMBER s 4")) == 4
 
     played(tell)
@@ -79,7 +79,7 @@ def test_deleting_several_collections_leaves_no_segment(monkeypatch: pytest.Monk
         await asyncio.sleep(1)
         assert not [row.key async for row in world.kv.list("{")]
 
-    monkeypatch.setattr(executor, "DROPPED_MAX", 2)
+    monkeypatch.setattr(committer, "DROPPED_MAX", 2)
     played(tell)
 
 
@@ -140,3 +140,66 @@ async def test_an_export_has_a_whole_collection_that_changes_meanwhile(world: Wo
     store.stored = exported
     assert store.ask(b"LRANGE", b"q", b"0", b"-1") == [each.encode() for each in MEMBERS[100:200]]
     assert needed(exported) <= exported.keys()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("tiny")
+@story
+async def test_a_read_never_returns_a_stale_cached_collection(world: World) -> None:
+    reader, writer = world.client(), world.client(1)
+    await writer.ask(["ZADD", "z", *[word for member in MEMBERS for word in ("1", member)]])
+    assert await reader.ask("ZRANK z 0300") == 300
+
+    # The reader has the head and all segments that it needs.
+    await writer.ask("ZREM z 0000")
+    assert await reader.ask("ZRANK z 0300") == 299
+    # It has the head, and needs other segments.
+    await writer.ask("ZREM z 0001")
+    assert await reader.ask("ZRANK z 0500") == 498
+    # The segments that its head refers to have been deleted.
+    await writer.ask("ZREMRANGEBYRANK z 0 199")
+    await asyncio.sleep(1)
+    assert await reader.ask("ZRANK z 0100") is None
+
+    # A TTL changes while the version stays the same.
+    await writer.ask("PEXPIRE z 500")
+    assert await reader.ask("ZCARD z") == 398
+    await writer.ask("PERSIST z")
+    await asyncio.sleep(1)
+    assert await reader.ask("ZCARD z") == 398
+    await writer.ask("PEXPIRE z 1")
+    await asyncio.sleep(0.1)
+    assert await reader.ask("ZCARD z") == 0
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("tiny")
+@story
+async def test_a_stale_cached_collection_causes_no_error(world: World) -> None:
+    reader, writer = world.client(), world.client(1)
+    await reader.ask(["RPUSH", "q", *MEMBERS[:100]])
+    await writer.ask("LTRIM q 0 0")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(evaluation, "REPLY_BYTES_MAX", 200)
+        assert await reader.ask("MULTI", "LRANGE q 0 -1", "LLEN q", "EXEC") == [["0000"], 1]
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+@story
+async def test_a_cached_head_is_validated_in_the_request_for_its_segment(world: World) -> None:
+    reader, kv = world.client(1), world.account(1).kv
+    await world.client().ask(["RPUSH", "q", *[member * 25 for member in MEMBERS]])
+    assert await reader.ask("LINDEX q 0") == MEMBERS[0] * 25
+    transport, calls = kv.engine._transport, []
+    call = transport.call
+
+    def counted(*arguments, **options):
+        calls.append(arguments[1])
+        return call(*arguments, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(transport, "call", counted)
+        assert await reader.ask("LINDEX q 599") == MEMBERS[599] * 25
+    assert len(calls) == 1

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
-from shardkv.redis import connection, executor
+from shardkv.redis import connection, evaluation
 from shardkv.redis.data.replies import encode
 from shardkv.redis.gateway import Gateway, serving
 from tests.support.redis_cluster import Client, World, played, story
@@ -156,7 +156,7 @@ def test_long_answers_are_made_no_sooner_than_they_are_read(
         await asyncio.sleep(2)
         assert [*client.heard][1:] == [items] * 20
 
-    monkeypatch.setattr(executor, "REPLY_BYTES_MAX", 20_000)
+    monkeypatch.setattr(evaluation, "REPLY_BYTES_MAX", 20_000)
     played(tell, gateways=1)
 
 

@@ -82,14 +82,14 @@ async def test_independent_keys_are_read_together_and_dependent_keys_in_order(
 async def test_a_guessed_key_that_must_not_be_read_does_not_fail_the_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, requests: list[RowRequest]
 ) -> None:
-    read = Clerk.get_living
+    read = Clerk.get_with_ttl
 
     async def restricted(clerk: Clerk, name: bytes, **more: Any) -> Any:
         if name == b"secret":
             raise NotAllowed("no permission")
         return await read(clerk, name, **more)
 
-    monkeypatch.setattr(Clerk, "get_living", restricted)
+    monkeypatch.setattr(Clerk, "get_with_ttl", restricted)
     async with opened(tmp_path) as (kv, batcher):
         await kv.put_many({str(n): "x" for n in range(20)})
         text = "for n = 0, {} do local _ = redis.call('GET', n) or redis.pcall('GET', 'secret') end"

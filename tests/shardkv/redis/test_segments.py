@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shardkv.limits import KIB, VALUE_BYTES_MAX
-from shardkv.redis import executor, segment_gc, segment_staging
+from shardkv.redis import committer, evaluation, segment_gc, segment_staging
 from shardkv.redis.commands import keys
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data import values
@@ -234,7 +234,7 @@ def test_a_list_takes_its_segments_to_its_new_name() -> None:
 
     seen = {name: ReadRow(data, 1, None) for name, data in store.stored.items()}
     rows = Rows(seen | {b"\0\1web/r": ReadRow(None, 0, None)}, store.now)
-    assert executor.execute_calls([Call("move", [b"web/r", b"1"])], rows) == [1]
+    assert evaluation.execute_calls([Call("move", [b"web/r", b"1"])], rows) == [1]
     put = [write.key for write in rows.commit({})[1] if isinstance(write, Put)]
     assert len(put) > 2 and all(b"\0\1web/r" in name for name in put)
 
@@ -266,7 +266,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leaf holds two of the items, and a commit writes and deletes few segments."""
     use_tiny_segments(monkeypatch)
     monkeypatch.setattr(segment_staging, "UNSTAGED_MAX", 4)
-    monkeypatch.setattr(executor, "DROPPED_MAX", 4)
+    monkeypatch.setattr(committer, "DROPPED_MAX", 4)
 
 
 async def stored(world: World) -> dict[bytes, bytes]:
@@ -324,7 +324,7 @@ async def test_a_reader_whose_segments_are_dropped_meanwhile_reads_again(world: 
 @pytest.mark.release
 @pytest.mark.usefixtures("small")
 def test_a_queue_is_whole_wherever_its_gateway_dies(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(executor, "DROPPED_MAX", 0)  # Every segment is deleted after the commit.
+    monkeypatch.setattr(committer, "DROPPED_MAX", 0)  # Every segment is deleted after the commit.
 
     async def tell(world: World) -> None:
         other, lengths = world.client(), set()
@@ -392,7 +392,7 @@ def test_a_sweep_between_staging_and_commit_loses_nothing(
                 await segment_gc.sweep(world.kv, b"{")
             return staged
 
-        monkeypatch.setattr(executor, "stage", stage_and_sweep)
+        monkeypatch.setattr(committer, "stage", stage_and_sweep)
         await filled(client)
 
         assert await world.client(1).ask("LRANGE q 0 -1") == first + ITEMS

@@ -229,7 +229,7 @@ async def test_a_busy_gateway_lets_another_one_in(world: World) -> None:
 @pytest.mark.patches
 def test_so_it_does_where_a_read_takes_longer_than_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
     """As that of a large value does."""
-    read = Clerk.get_living
+    read = Clerk.get_with_ttl
 
     async def slowly(kv: Clerk, *args: Any, **more: Any) -> Any:
         row = await read(kv, *args, **more)
@@ -249,6 +249,6 @@ def test_so_it_does_where_a_read_takes_longer_than_a_gap(monkeypatch: pytest.Mon
         assert await other.next() == 1
         assert 90 < await other.ask("TTL h") < 100
 
-    monkeypatch.setattr(Clerk, "get_living", slowly)
-    monkeypatch.setattr(executor, "KNOCK_SECONDS", 0.3)
+    monkeypatch.setattr(Clerk, "get_with_ttl", slowly)
+    monkeypatch.setattr(executor, "STARVATION_SECONDS", 0.3)
     played(tell)

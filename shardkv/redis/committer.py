@@ -1,0 +1,158 @@
+"""Commits the result of a run of commands, and deletes the segments that it leaves behind."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from raft.host.background import cancel_and_wait
+from shardkv.client.clerk import Clerk
+from shardkv.client.txn.optimistic import RetryPolicy
+from shardkv.errors import CheckFailed, ShardKVError, VersionMismatch
+from shardkv.redis import segment_gc
+from shardkv.redis.contention_backoff import ContentionBackoff
+from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of
+from shardkv.redis.data.segments import is_segment_key, parse_segment_key
+from shardkv.redis.segment_staging import stage
+from shardkv.redis.value_cache import ValueCache
+from shardkv.transactions import Version, Written
+from shardkv.types import Delete
+
+log = logging.getLogger("shardkv.redis")
+DROPPED_MAX: Final = 64
+"""Maximum number of dropped segments that a commit deletes. The rest are deleted later."""
+
+
+class Committer:
+    """Sends the transactions of one `CommandExecutor` to the store.
+
+    Args:
+        clock: Returns seconds since the epoch.
+        cache: The cache from which deleted segments are evicted.
+        pace: Is told about each conflict.
+    """
+
+    def __init__(
+        self, kv: Clerk, clock: Callable[[], float], cache: ValueCache, pace: ContentionBackoff
+    ) -> None:
+        self._kv = kv
+        self._clock = clock
+        self._cache = cache
+        self._pace = pace
+        self._stamps = MessageIdGenerator(kv.rng)
+        self._background_tasks: set[asyncio.Task[None]] = set()
+
+    async def commit(
+        self,
+        checks: Sequence[Version],
+        writes: Sequence[Written],
+        trials: RetryPolicy,
+        is_current: Callable[[], bool],
+    ) -> tuple[Sequence[int] | None, bytes]:
+        """Commit the writes if all versions are unchanged.
+
+        Returns:
+            The new version of each write, or None and the conflicting key. The key is empty if
+            other transactions are queued for these keys and must go first, or if `is_current`
+            returned False.
+        """
+        kv = self._kv
+        if not trials.turn and kv.turns.is_wanted(contended_keys(checks, writes)):
+            return None, b""
+        staged = await stage(kv, writes, trials)
+        checks = [*checks, *staged.checks]
+        stamped = [self._stamped(write) for write in staged.writes]
+        name = b""
+        if is_current():
+            try:
+                done = await kv.txn(checks, stamped, timeout=trials.left)
+            except CheckFailed as lost:
+                name = _name(checks[lost.check].key)
+            except VersionMismatch as lost:
+                name = _name(stamped[lost.operation or 0].key)
+            else:
+                await self._await_messages(checks, stamped)
+                committed = iter(done.versions)
+                return [staged.versions.get(_name(w.key)) or next(committed) for w in writes], b""
+            self._pace.lost(name)
+        if staged.versions:
+            self._start_background_task(segment_gc.delete(kv, list(staged.versions)))
+        return None, name
+
+    def _stamped(self, write: Written) -> Written:
+        if not _name(write.key).startswith(MESSAGES):
+            return write
+        return write._replace(key=_name(write.key) + self._stamps.next(self._clock()))
+
+    async def _await_messages(self, checks: Sequence[Version], writes: Sequence[Written]) -> None:
+        """Wait until the published messages are applied, to preserve their order.
+
+        A cross-group transaction returns before all participants have applied their writes, so the
+        client's next message could overtake these. Reading the message keys waits for the writes.
+        """
+        names = [_name(write.key) for write in writes]
+        last = {channel_of(name): name for name in names if name.startswith(MESSAGES)}
+        if len(last) > 1 or (last and contended_keys(checks, writes)):
+            # The transaction has committed regardless, and must be reported as such.
+            with suppress(ShardKVError):
+                await asyncio.gather(*[self._kv.get_with_ttl(name) for name in last.values()])
+
+    def collect_segments(self, writes: Sequence[Written], dropped: Sequence[bytes]) -> None:
+        """Delete the segments that a commit left behind.
+
+        A commit that writes a home leaves garbage whose keys it does not know. If the home is new,
+        the garbage is that of earlier collections at the same key.
+        """
+        if dropped:
+            self._start_background_task(segment_gc.delete(self._kv, dropped))
+        for write in writes:
+            if (parsed := parse_segment_key(_name(write.key))) is None:
+                continue
+            home, number = parsed
+            if number is None:
+                prefix = home[: home.rindex(b"/") + 1] if write.if_version == 0 else home
+                self._start_background_task(segment_gc.sweep(self._kv, prefix))
+            elif isinstance(write, Delete):
+                self._cache.take(_name(write.key))
+
+    def _start_background_task(self, work: Coroutine[Any, Any, None]) -> None:
+        def end(task: "asyncio.Task[None]") -> None:
+            self._background_tasks.discard(task)
+            if not task.cancelled() and (error := task.exception()) is not None:
+                log.warning(
+                    "failed to delete unused segments; the next garbage collection will retry: %s",
+                    error,
+                )
+
+        task = asyncio.ensure_future(work)
+        self._background_tasks.add(task)
+        task.add_done_callback(end)
+
+    async def close(self) -> None:
+        await cancel_and_wait(*self._background_tasks)
+
+
+def contended_keys(checks: Sequence[Version], writes: Sequence[Written]) -> list[bytes]:
+    """Return the keys of a transaction on which other transactions can conflict."""
+    names = [_name(each.key) for each in (*checks, *writes)]
+    return [name for name in names if not name.startswith(MESSAGES) and not is_segment_key(name)]
+
+
+def defer_deletes(writes: Sequence[Written]) -> tuple[Sequence[Written], list[bytes]]:
+    """Split writes into those for the commit and the segments to delete afterward.
+
+    A home is always deleted by the commit, because that is what starts the garbage collector.
+    """
+    deleted = [_name(write.key) for write in writes if isinstance(write, Delete)]
+    dropped = [n for n in deleted if (found := parse_segment_key(n)) and found[1] is not None]
+    later = dropped[DROPPED_MAX:]
+    if not later:
+        return writes, later
+    left_out = set(later)
+    return [write for write in writes if write.key not in left_out], later
+
+
+def _name(key: bytes | str) -> bytes:
+    assert isinstance(key, bytes), "store keys must be bytes"
+    return key

@@ -1,0 +1,94 @@
+"""Runs commands on rows that have been read, and tells which rows they need. It performs no I/O."""
+
+import logging
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from shardkv.redis.commands.blocking import WouldBlock
+from shardkv.redis.commands.table import Call
+from shardkv.redis.data.replies import REPLY_BYTES_MAX, ErrorReply, Reply, estimate_size
+from shardkv.redis.data.rows import (
+    UNREAD,
+    BlockingAttempt,
+    ReadRow,
+    Rows,
+    SegmentMissing,
+    store_key,
+)
+from shardkv.redis.data.segments import is_segment_key
+
+log = logging.getLogger("shardkv.redis")
+LOOSE: Final = frozenset({"exists", "mget", "touch"})
+"""Commands that may read each key at a different point in time, unless they are in a
+transaction.
+"""
+_EXPIRY_OPTIONS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")
+
+
+def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
+    """Run the commands on the rows. Check `Rows.missing` before using the replies.
+
+    Raises:
+        ErrorReply: A command raised an unexpected exception, or the replies are too long.
+    """
+    answers: list[Reply] = []
+    size = 0  # The approximate size of the replies.
+    for call in calls:
+        rows.begin(call.db, is_loose=call.name in LOOSE, look=call.look)
+        was_whole = rows.is_whole
+        try:
+            answers.append(call.command.run(rows, call.args))
+        except SegmentMissing:
+            raise
+        except ErrorReply as refused:
+            answers.append(refused)
+        except WouldBlock as wait:
+            if call.look is not BlockingAttempt.ONLY:
+                # No snapshot is needed: if a key has changed, the command is retried anyway.
+                rows.is_whole = was_whole
+            answers.append(
+                wait.empty if call.look is BlockingAttempt.ONLY else wait.with_traceback(None)
+            )
+        except Exception:  # Mostly `RowNotLoaded`, or a consequence of a missing key.
+            if not rows.missing:
+                log.exception("unexpected error in command %s", call.name)
+                raise ErrorReply("ERR internal error; no changes were made") from None
+        if rows.missing:
+            # The run is void, but the other commands still run, so that their segments are read
+            # together with this one.
+            if not is_segment_key(next(reversed(rows.missing))):
+                break
+        elif len(calls) > 1:  # A single reply is limited when it is encoded.
+            size += estimate_size(answers[-1], REPLY_BYTES_MAX - size)
+            if size > REPLY_BYTES_MAX:
+                raise ErrorReply("ERR transaction too large: its replies are too long")
+    return answers
+
+
+def keys_to_read(calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> Iterable[bytes]:
+    """Return the store keys that the commands need, as far as they are known in advance.
+
+    A key whose first use overwrites it is not read.
+    """
+    wanted: dict[bytes, None] = {}
+    for call in calls:
+        for key in call.named():
+            try:
+                name = store_key(key, call.db)
+            except ErrorReply:  # The command reports the error when it runs.
+                continue
+            if name not in seen and name not in wanted:
+                if overwrites(call):
+                    seen[name] = UNREAD
+                else:
+                    wanted[name] = None
+    return wanted
+
+
+def overwrites(call: Call) -> bool:
+    """Return whether the command is a blind write that does not need the old value."""
+    if call.name == "set":
+        return len(call.args) == 2 or (
+            len(call.args) == 4 and call.args[2].upper() in _EXPIRY_OPTIONS
+        )
+    return call.name in ("mset", "setex", "psetex")

@@ -1,0 +1,159 @@
+"""Reads the rows that a run of commands needs, from the store or from the gateway's cache."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from typing import Final
+
+from shardkv.client.clerk import Clerk
+from shardkv.client.txn.optimistic import RetryPolicy
+from shardkv.errors import TooStale
+from shardkv.file_errors import IsAFile
+from shardkv.limits import MIB
+from shardkv.redis.data.pubsub_messages import MESSAGES, channel_of
+from shardkv.redis.data.replies import ErrorReply
+from shardkv.redis.data.rows import A_FILE, LISTINGS, ReadRow
+from shardkv.redis.data.segments import is_segment_key
+from shardkv.redis.data.values import Segment
+from shardkv.redis.transaction import extra_seconds
+from shardkv.redis.value_cache import ValueCache
+
+READ_AT_ONCE: Final = 128
+ROWS_BYTES_MAX: Final = 64 * MIB
+"""Maximum total size of the values that one run reads."""
+
+
+class RowReader:
+    """Reads rows on behalf of one user.
+
+    Args:
+        clock: Returns seconds since the epoch.
+
+    Attributes:
+        count_subscribers: Returns the number of subscribers of a channel.
+        list_keys: Loads the rows for `Rows.listed`.
+    """
+
+    def __init__(self, kv: Clerk, clock: Callable[[], float], cache: ValueCache) -> None:
+        self._kv = kv
+        self._clock = clock
+        self._cache = cache
+        self.count_subscribers: Callable[[bytes], Awaitable[int]] = _no_subscribers
+        self.list_keys: Callable[[bytes], Awaitable[ReadRow]] = _no_listing
+
+    async def read(
+        self, names: Iterable[bytes], seen: dict[bytes, ReadRow], trials: RetryPolicy
+    ) -> None:
+        """Read the current rows of these keys into `seen`, up to `READ_AT_ONCE` concurrently.
+
+        A decoded value in `seen` or in the cache is reused if its version is still current.
+
+        Raises:
+            ErrorReply: The rows in `seen` exceed `ROWS_BYTES_MAX`.
+        """
+        todo = list(names)
+        trials.allow(extra_seconds(len(seen) + len(todo)))
+        size = sum([len(row.data or b"") for row in seen.values()]) if todo else 0
+        for at in range(0, len(todo), READ_AT_ONCE):
+            some = todo[at : at + READ_AT_ONCE]
+            # The timeout is for outages. A large read is limited by its size instead.
+            with trials.uncounted() if len(todo) > READ_AT_ONCE else nullcontext():
+                found = await self._rows(some, seen, trials)
+            for name, row in zip(some, found, strict=True):
+                if isinstance(row, BaseException):
+                    raise row
+                size += len(row.data or b"") - (len(seen[name].data or b"") if name in seen else 0)
+                seen[name] = row
+            if size > ROWS_BYTES_MAX:
+                raise ErrorReply(f"ERR transaction too large: it reads {size} bytes of values")
+
+    async def validate(
+        self,
+        cached: Mapping[bytes, ReadRow],
+        seen: dict[bytes, ReadRow],
+        trials: RetryPolicy,
+    ) -> bool:
+        """Read cached rows again, and return whether a run on them had the current values.
+
+        A TTL can change without a new version. The result is therefore also False if the key has
+        expired by either the cached or the current TTL.
+        """
+        await self.read(cached, seen, trials)
+        now = self._clock()
+        return all(
+            row.version == seen[name].version
+            and all(ends is None or ends > now for ends in (row.ends, seen[name].ends))
+            for name, row in cached.items()
+        )
+
+    async def _rows(
+        self, names: Sequence[bytes], seen: Mapping[bytes, ReadRow], trials: RetryPolicy
+    ) -> Sequence[ReadRow | BaseException]:
+        if len(names) == 1:  # This needs no task.
+            return [await self._row(names[0], seen.get(names[0]), trials, False)]
+        # Reads of the same kind share a request, so a head and its segments all use a plain read.
+        is_mixed = len(set(map(is_segment_key, names))) > 1
+        reads = [self._row(name, seen.get(name), trials, is_mixed) for name in names]
+        return await asyncio.gather(*reads, return_exceptions=True)
+
+    async def _row(
+        self, name: bytes, known: ReadRow | None, trials: RetryPolicy, is_plain: bool
+    ) -> ReadRow:
+        """Return a key's current row.
+
+        Args:
+            known: An earlier row of the key, which the caller has taken from the cache.
+            is_plain: Whether to read the value from the leader even if a cheaper read would do.
+        """
+        if name.startswith(MESSAGES):  # See `Rows.publish`.
+            return ReadRow(b"%d" % await self.count_subscribers(channel_of(name)), None, None)
+        if name.startswith(LISTINGS):
+            return await self.list_keys(name)
+        if is_segment_key(name):
+            return self._cache.segment(name) or await self._segment(name, trials, is_plain)
+        if known is None or known.value is None:
+            entry = self._cache.take(name)
+            known = None if entry is None else entry.row
+        if known is not None and not is_plain:
+            ttl = await self._kv.life(name, timeout=trials.left)
+            if ttl.version == known.version:
+                return known._replace(ends=expiry_from_ttl(ttl.left_ms, self._clock()))
+        try:
+            row = await self._kv.get_with_ttl(name, timeout=trials.left)
+        except IsAFile:
+            return A_FILE
+        ends = None if row.remaining is None else self._clock() + row.remaining
+        if known is not None and known.version == row.version:
+            return known._replace(ends=ends)
+        return ReadRow(row.value, row.version, ends)
+
+    async def _segment(self, name: bytes, trials: RetryPolicy, is_plain: bool) -> ReadRow:
+        """Read a segment, and decode it once for all the runs that will use it.
+
+        A segment never changes, so any replica that has it may serve it. Only the leader can say
+        that it does not exist.
+        """
+        data, version = None, 0
+        if not is_plain:
+            with suppress(TooStale):
+                data, version = await self._kv.near_row_of(name, trials.left)
+        if data is None:
+            with suppress(IsAFile):  # Another program has replaced the segment.
+                data, version, _ = await self._kv.get_with_ttl(name, timeout=trials.left)
+        row = ReadRow(data, version, None, Segment(data))
+        if data is not None:
+            self._cache.keep(name, row, 0.0)
+        return row
+
+
+def expiry_from_ttl(left_ms: int | None, now: float) -> float | None:
+    """Convert a remaining TTL to seconds since the epoch. Return None if there is no TTL."""
+    return None if left_ms is None else now + left_ms / 1000
+
+
+async def _no_subscribers(channel: bytes) -> int:
+    return 0
+
+
+async def _no_listing(name: bytes) -> ReadRow:
+    raise ErrorReply("ERR listing keys is not supported in this context")
