@@ -846,6 +846,8 @@ class Clerk:
             self._one_node = self._keepers.ask
         if self._one_node is None or not seconds > 0:
             return None
+        if self._keepers is not None:  # A failover needs more nodes than the initial endpoints.
+            self._operations.discover_nodes()
         return await self._one_node(act, key, value, seconds)
 
     # Transactions

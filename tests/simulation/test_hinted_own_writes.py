@@ -3,11 +3,14 @@
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
+from random import Random
 
 import pytest
 
 from labrpc.errors import Refused, Unknown
 from labrpc.transport import Address
+from shardctrler.client import ControllerClient
+from shardkv.client.clerk import Clerk
 from shardkv.client.hint_nodes import SURE_SECONDS
 from shardkv.errors import NotLoggedIn, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.hinted_handoff import ABOUT, KEEP_2
@@ -120,6 +123,24 @@ def test_a_late_response_from_an_abandoned_node_does_not_suspend_the_search() ->
         assert await kv.write_or_keep(OLD, "second", timeout=1) == KEPT
         await sides.heal()
         assert await sides.values(OLD) == (b"second", [])
+
+    told(story)
+
+
+def test_a_client_with_one_endpoint_discovers_the_nodes_to_fail_over_to() -> None:
+    async def story(sides: Sides) -> None:
+        transport = sides.cluster.network.transport(Address("newcomer"))
+        controller = ControllerClient(transport, [sides.n1.address], Random(1))
+        kv = Clerk(transport, controller, rng=Random(2), nodes=lambda: controller.endpoints)
+        await kv.put(OLD, "first", consistency="one")
+        await asyncio.sleep(SURE_SECONDS + 1)
+        sides.n1.crash()
+
+        await kv.put(OLD, "second", consistency="one")
+        await asyncio.sleep(8)
+        assert await sides.values(OLD) == (b"second", [])
+        await kv.close()
+        await controller.close()
 
     told(story)
 

@@ -218,6 +218,11 @@ class Operations:
         """The configuration used for routing, or None before the first operation."""
         return self._known.config
 
+    def discover_nodes(self) -> None:
+        """Start fetching the first configuration, which lists the nodes, unless it has arrived."""
+        if self._known.view is None:
+            self._known.refresh()
+
     def expect_open(self) -> None:
         """Raise `Closed` if the engine is closed, or `InvalidArgument` on the wrong event loop."""
         if self._closed:
