@@ -1,35 +1,46 @@
 """The fast path of `INCR` and its relatives.
 
-The store's `Add` accepts leading zeros and `-0`, which Redis rejects. An addition is therefore sent
-directly only if the value is known to be a sum:
+The store's `Add` accepts leading zeros and `-0`, which Redis rejects. An addition therefore checks
+that the key holds the exact text of the integer that the gateway expects. The gateway knows that
+integer from a read or from its own earlier additions, so concurrent additions expect consecutive
+sums and need not wait for each other.
 
-- If this gateway wrote the key's last known version, the addition is conditional on that version.
-  Concurrent additions expect consecutive versions.
-- While an addition to a validated value is in flight, further ones are sent unconditionally.
-
-Otherwise, the value is read and validated first. That read is not a condition of the addition, so
-gateways that share a counter never conflict.
+Gateways that increment one counter at the same time would keep failing each other's checks. After
+repeated failures, a gateway therefore sends additions without a check for a while. It still reads
+and validates the value first, unless an earlier addition is in flight.
 """
 
-from collections import Counter
-from typing import Final, NamedTuple
+import asyncio
+import math
+from collections import Counter, OrderedDict
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
 from zlib import crc32
 
 from shardkv.client.clerk import Clerk
-from shardkv.errors import NotANumber, ShardKVError, VersionMismatch
+from shardkv.errors import CheckFailed, NotANumber
 from shardkv.redis.commands.strings import integer
 from shardkv.redis.data.replies import ErrorReply
-from shardkv.transactions import Add
+from shardkv.transactions import Add, Checked, Value, Version
 from shardkv.types import KEEP
 
 KNOWN_MAX: Final = 16_384
 """Maximum number of counters that are remembered. The least recently used one is dropped."""
+ATTEMPTS: Final = 3
+"""A counter is contended once this many checks of one addition have failed."""
+CONTENDED_SECONDS: Final = 5.0
+"""How long additions to a contended counter are sent without a check."""
 
 
-class _LastSum(NamedTuple):
-    version: int
-    is_shared: bool
-    """Whether another writer changed the key between this gateway's last two additions."""
+@dataclass(slots=True)
+class _Expectation:
+    value: int | None = None
+    """The value after the additions in flight, or None if the key is not known to exist."""
+    is_reliable: bool = False
+    """Whether the last read confirmed the expectation, so that the next addition needs no read."""
+    contended_until: float = -math.inf
 
 
 class Counters:
@@ -37,8 +48,9 @@ class Counters:
 
     def __init__(self, kv: Clerk) -> None:
         self._kv = kv
-        # Keyed by checksum to bound the memory. A collision only yields a version that is wrong.
-        self._known: dict[int, _LastSum] = {}
+        self._time = asyncio.get_running_loop().time
+        # Keyed by checksum to bound the memory. A collision only makes a check fail.
+        self._known: OrderedDict[int, _Expectation] = OrderedDict()
         self._adding: Counter[bytes] = Counter()
 
     async def add(self, name: bytes, number: int) -> int:
@@ -47,43 +59,49 @@ class Counters:
         Raises:
             NotANumber: Redis would not accept the value, or the sum overflows.
         """
-        trials, slot = self._kv.trials(None), crc32(name)
-        last = self._known.get(slot)
-        is_shared = last is not None and last.is_shared
+        trials, expected = self._kv.trials(None), self._expectation(name)
+        for attempt in range(ATTEMPTS):
+            if self._time() < expected.contended_until:
+                break
+            if attempt or not (expected.is_reliable or name in self._adding):
+                found = await self._read(name, trials.left)
+                if name not in self._adding:
+                    expected.is_reliable, expected.value = expected.value in (None, found), found
+            before, expected.value = expected.value, (expected.value or 0) + number
+            check = Version(name, 0) if before is None else Value(name, b"%d" % before)
+            with suppress(CheckFailed):
+                return await self._send(name, number, [check], trials.left)
+        else:
+            expected.contended_until = self._time() + CONTENDED_SECONDS
+        expected.is_reliable = False
         if name not in self._adding:
-            if last is not None and not is_shared:
-                self._known[slot] = _LastSum(last.version + 1, False)
-                try:
-                    return await self._send(name, number, last.version, False, trials.left)
-                except ShardKVError as error:
-                    self._known.pop(slot, None)
-                    if not isinstance(error, VersionMismatch):
-                        raise
-            row = await self._kv.get_row(name, timeout=trials.left)
-            if row.value is not None:
-                try:
-                    integer(row.value)
-                except ErrorReply:
-                    raise NotANumber from None
-            is_shared = last is not None and last.version != row.version
+            await self._read(name, trials.left)
+        return await self._send(name, number, (), trials.left)
+
+    def _expectation(self, name: bytes) -> _Expectation:
+        expected = self._known.setdefault(slot := crc32(name), _Expectation())
+        self._known.move_to_end(slot)
+        if len(self._known) > KNOWN_MAX:
+            self._known.popitem(last=False)
+        return expected
+
+    async def _read(self, name: bytes, seconds: float) -> int | None:
+        row = await self._kv.get_row(name, timeout=seconds)
+        try:
+            return None if row.value is None else integer(row.value)
+        except ErrorReply:
+            raise NotANumber from None
+
+    async def _send(
+        self, name: bytes, number: int, checks: Sequence[Checked], seconds: float
+    ) -> int:
         self._adding[name] += 1
         try:
-            return await self._send(name, number, None, is_shared, trials.left)
+            done = await self._kv.txn(checks, [Add(name, number, None, KEEP)], timeout=seconds)
         finally:
             self._adding[name] -= 1
             if not self._adding[name]:
                 del self._adding[name]
-
-    async def _send(
-        self, name: bytes, number: int, if_version: int | None, is_shared: bool, seconds: float
-    ) -> int:
-        done = await self._kv.txn((), [Add(name, number, if_version, KEEP)], timeout=seconds)
-        (version,), (total,) = done
+        (total,) = done.numbers
         assert total is not None, "the result of an addition includes the sum"
-        expected = self._known.pop(crc32(name), None)
-        if if_version is not None and expected is not None:
-            version = max(version, expected.version)  # Later additions are in flight.
-        self._known[crc32(name)] = _LastSum(version, is_shared)
-        if len(self._known) > KNOWN_MAX:
-            del self._known[next(iter(self._known))]
         return total

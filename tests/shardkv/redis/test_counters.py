@@ -1,0 +1,62 @@
+"""Tests `INCR` while other clients write the same key."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from tests.support.redis_cluster import World, played
+
+NOT_AN_INTEGER = "ERR value is not an integer or out of range"
+
+
+@pytest.mark.parametrize("before", [(), ("SET n 5",), ("INCRBY n 6", "INCR n")])
+@pytest.mark.parametrize("clients", [1, 3])
+def test_incr_rejects_a_padded_number_that_is_written_just_before_its_commit(
+    before: tuple[str, ...], clients: int
+) -> None:
+    async def tell(world: World) -> None:
+        kv = world.account().kv
+        await world.client().ask("PING", *before)
+        txn = kv.txn
+        writes: list[asyncio.Future[int]] = []
+
+        async def late_txn(*arguments: Any, **options: Any) -> Any:
+            if not writes:
+                writes.append(asyncio.ensure_future(world.kv.put("n", "007")))
+            await writes[0]
+            return await txn(*arguments, **options)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(kv, "txn", late_txn)
+            replies = await asyncio.gather(*[world.client().ask("INCR n") for _ in range(clients)])
+
+        assert replies == [NOT_AN_INTEGER] * clients
+        assert await world.kv.get("n") == b"007"
+
+    played(tell, gateways=1)
+
+
+@pytest.mark.slow
+def test_gateways_that_share_a_counter_stop_conflicting() -> None:
+    async def tell(world: World) -> None:
+        sent: list[bytes] = []
+
+        async def increment(number: int) -> list[int]:
+            client = world.client(number % 4)
+            return [await client.ask("INCR n") for _ in range(25)]
+
+        with pytest.MonkeyPatch.context() as patch:
+            txn = type(world.kv).txn
+
+            async def counted(kv: Any, checks: Any, writes: Any, **options: Any) -> Any:
+                sent.append(writes[0].key)
+                return await txn(kv, checks, writes, **options)
+
+            patch.setattr(type(world.kv), "txn", counted)
+            sums = await asyncio.gather(*map(increment, range(8)))
+
+        assert sorted(total for each in sums for total in each) == [*range(1, 201)]
+        assert len(sent) < 300
+
+    played(tell, gateways=4)
