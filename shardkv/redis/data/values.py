@@ -25,6 +25,7 @@ from shardkv.redis.data.segments import (
     decode_segment,
     node_fields,
     node_from,
+    parse_segment_key,
     unpack,
 )
 from shardkv.redis.data.stream import Stream
@@ -120,6 +121,9 @@ def decode_value(data: bytes) -> Any:
         return data
     try:
         value = _decode_collection(data)
+        # Commits write and delete the home, so it must not be a key that holds other data.
+        if value.home and parse_segment_key(value.home) != (value.home, None):
+            raise ValueError("invalid home")
     except DECODE_ERRORS:
         value = CorruptValue()
     value.data = data
