@@ -2,22 +2,30 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import RetryPolicy
-from shardkv.errors import CheckFailed, ShardKVError, VersionMismatch
+from shardkv.errors import (
+    CheckFailed,
+    DiskFull,
+    InvalidArgument,
+    NotAllowed,
+    ShardKVError,
+    VersionMismatch,
+)
 from shardkv.redis import segment_gc
 from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of
+from shardkv.redis.data.rows import ReadRow, is_loaded
 from shardkv.redis.data.segments import is_segment_key, parse_segment_key
-from shardkv.redis.segment_staging import stage
+from shardkv.redis.segment_staging import stage, staged_homes
 from shardkv.redis.value_cache import ValueCache
 from shardkv.transactions import Version, Written
-from shardkv.types import Delete
+from shardkv.types import Delete, Put
 
 log = logging.getLogger("shardkv.redis")
 DROPPED_MAX: Final = 64
@@ -57,6 +65,20 @@ class Committer:
             other transactions are queued for these keys and must go first, or if `is_current`
             returned False.
         """
+        try:
+            return await self._commit(checks, writes, trials, is_current)
+        except (NotAllowed, InvalidArgument, DiskFull):
+            for home in staged_homes(writes):
+                self._start_background_task(segment_gc.sweep(self._kv, home))
+            raise
+
+    async def _commit(
+        self,
+        checks: Sequence[Version],
+        writes: Sequence[Written],
+        trials: RetryPolicy,
+        is_current: Callable[[], bool],
+    ) -> tuple[Sequence[int] | None, bytes]:
         kv = self._kv
         if not trials.turn and kv.turns.is_wanted(contended_keys(checks, writes)):
             return None, b""
@@ -98,6 +120,11 @@ class Committer:
             with suppress(ShardKVError):
                 await asyncio.gather(*[self._kv.get_with_ttl(name) for name in last.values()])
 
+    def unread_heads(self, writes: Sequence[Written], seen: Mapping[bytes, ReadRow]) -> list[bytes]:
+        """Return the large collections that these writes would replace without freeing them."""
+        names = [_name(write.key) for write in writes if write.if_version is None]
+        return [n for n in names if n in self._cache.large and not is_loaded(seen.get(n))]
+
     def collect_segments(self, writes: Sequence[Written], dropped: Sequence[bytes]) -> None:
         """Delete the segments that a commit left behind.
 
@@ -107,14 +134,18 @@ class Committer:
         if dropped:
             self._start_background_task(segment_gc.delete(self._kv, dropped))
         for write in writes:
-            if (parsed := parse_segment_key(_name(write.key))) is None:
+            if (parsed := parse_segment_key(name := _name(write.key))) is None:
+                if isinstance(write, Delete):
+                    self._cache.large.note(name, None)
+                elif isinstance(write, Put) and isinstance(write.value, bytes):
+                    self._cache.large.note(name, write.value)
                 continue
             home, number = parsed
             if number is None:
                 prefix = home[: home.rindex(b"/") + 1] if write.if_version == 0 else home
                 self._start_background_task(segment_gc.sweep(self._kv, prefix))
             elif isinstance(write, Delete):
-                self._cache.take(_name(write.key))
+                self._cache.take(name)
 
     def _start_background_task(self, work: Coroutine[Any, Any, None]) -> None:
         def end(task: "asyncio.Task[None]") -> None:

@@ -192,6 +192,9 @@ class CommandExecutor:
                 if await self.reader.validate(cached, seen, trials):
                     raise
             else:
+                if heads := self._committer.unread_heads(ran.writes, seen):
+                    await self.reader.read(heads, seen, trials)
+                    continue
                 if ran.missing and _may_write(calls):
                     await self.reader.read(ran.missing, seen, trials)
                     continue

@@ -20,7 +20,6 @@ from shardkv.redis.counters import Counters
 from shardkv.redis.data.replies import OK, Reply
 from shardkv.redis.data.rows import A_FILE, ReadRow, Rows, store_key
 from shardkv.redis.data.segments import MARK
-from shardkv.redis.data.values import is_segmented
 from shardkv.redis.evaluation import execute_calls, overwrites
 from shardkv.redis.row_reader import expiry_from_ttl
 from shardkv.redis.value_cache import ValueCache
@@ -58,7 +57,7 @@ def begin(
         return None
     name = store_key(keys[0], call.db)
     known = remembered.look(name)
-    if known is not None and is_segmented(known.row.data) and call.name not in TTL_COMMANDS:
+    if name in remembered.large and call.name not in TTL_COMMANDS:
         return None  # Only the slow path reads segments and cleans them up.
     if call.command.flags == "readonly":
         if call.name in TTL_COMMANDS:
@@ -95,7 +94,7 @@ def begin_plain(
 
     This is a cheaper special case of `begin`. It returns None if the caller must use `begin`.
     """
-    if remembered.look(name) is not None:
+    if remembered.look(name) is not None or name in remembered.large:
         return None
     if value is None:
         return PendingCall(kv.asked(name), _text)
@@ -143,6 +142,8 @@ def _reply_from_cache(
 def _run_on_row(
     call: Call, name: bytes, seen: ReadRow, now: float, remembered: ValueCache | None
 ) -> Reply:
+    if remembered is not None:
+        remembered.large.note(name, seen.data)
     rows = Rows({name: seen}, now, remembered.segment if remembered else lambda name: None)
     (answer,) = execute_calls((call,), rows) or (None,)
     if rows.missing or rows.is_whole:

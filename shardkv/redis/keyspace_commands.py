@@ -7,13 +7,14 @@ not a consistent snapshot.
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from random import Random
 from typing import Final
 
 import msgpack
 
 from shardkv.access.rules import denial_message
-from shardkv.client.clerk import Clerk
+from shardkv.client.clerk import Clerk, for_each_key
 from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
 from shardkv.protocol.access import Identity
@@ -24,9 +25,9 @@ from shardkv.redis.commands.table import check_arity
 from shardkv.redis.data.matching import matcher
 from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.data.rows import DATABASES, LISTINGS, ReadRow, store_key
-from shardkv.redis.data.segments import is_segment_key
+from shardkv.redis.data.segments import homes_of, is_segment_key
 from shardkv.redis.data.values import type_of_data
-from shardkv.redis.segment_gc import sweep
+from shardkv.redis.segment_gc import may_list, sweep
 
 CURSORS_MAX: Final = 65_536
 CURSORS_BYTES_MAX: Final = 4 * MIB
@@ -35,6 +36,7 @@ KEYS_MAX: Final = 1_000_000
 SCANNED_MIN: Final = 250
 """Minimum page size of `SCAN`, because each page costs one request to every group."""
 DELETED_AT_ONCE: Final = 1_000
+SWEPT_AT_ONCE: Final = 32
 OTHERS: Final = b"\0\x01"
 OTHERS_END: Final = b"\0%c" % (DATABASES - 1) + b"\xff" * (KEY_BYTES_MAX - 2)
 HIDDEN: Final = b"\0\xff"
@@ -174,10 +176,19 @@ class KeyspaceScanner:
         return OK
 
     async def _flush(self, db: int) -> None:
+        kv, segments = self._kv, b"{" + store_key(b"", db)
+        # Permission for one database covers the segments of each key, but not their common prefix.
+        sweeps_all = await may_list(kv, segments)
         try:
             async for names in self.names(db):
-                await asyncio.gather(*[self._kv.delete(name) for name in names])
-            await sweep(self._kv, b"{" + store_key(b"", db))
+                await asyncio.gather(*[kv.delete(name) for name in names])
+                if not sweeps_all:
+                    homes = [homes_of(name) for name in names]
+                    _, failure = await for_each_key(partial(sweep, kv), homes, SWEPT_AT_ONCE)
+                    if failure is not None:
+                        raise failure
+            if sweeps_all:
+                await sweep(kv, segments)
         # These errors would imply that nothing was applied.
         except (Unavailable, Overloaded) as error:
             raise OutcomeUnknown(

@@ -122,6 +122,7 @@ class RowReader:
             row = await self._kv.get_with_ttl(name, timeout=trials.left)
         except IsAFile:
             return A_FILE
+        self._cache.large.note(name, row.value)
         ends = None if row.remaining is None else self._clock() + row.remaining
         if known is not None and known.version == row.version:
             return known._replace(ends=ends)

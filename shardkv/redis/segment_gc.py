@@ -53,6 +53,8 @@ async def sweep_forever(kv: Clerk) -> None:
     while True:
         await asyncio.sleep(kv.rng.uniform(0.5, 1) * SECOND_LOOK_SECONDS)
         try:
+            if not await may_list(kv, b"{"):  # Taking the turn would keep others from sweeping.
+                continue
             await kv.put(SWEEPER, b"", if_version=0, ttl=SWEEP_SECONDS)
             if suspects := await find_orphans(kv, b"{"):
                 await asyncio.sleep(SECOND_LOOK_SECONDS)
@@ -69,6 +71,15 @@ async def sweep(kv: Clerk, prefix: bytes) -> None:
     with suppress(NotAllowed):
         for home, names in (await find_orphans(kv, prefix)).items():
             await _collect(kv, home, names)
+
+
+async def may_list(kv: Clerk, prefix: bytes) -> bool:
+    """Return whether the user has permission to list the segments under this prefix."""
+    try:
+        await kv.list_page(prefix, limit=1)
+    except NotAllowed:
+        return False
+    return True
 
 
 async def delete(kv: Clerk, names: Sequence[bytes]) -> None:

@@ -39,18 +39,8 @@ async def stage(kv: Clerk, writes: Sequence[Written], trials: RetryPolicy) -> St
     Raises:
         ShardKVError: A write failed. The error never leaves the commands' outcome in doubt.
     """
-    segments: dict[bytes, bytes] = {}
-    new_homes: dict[bytes, bytes] = {}
-    homes: dict[bytes, None] = {}
-    for write in writes:
-        key = write.key
-        if isinstance(write, Put) and isinstance(key, bytes) and (found := parse_segment_key(key)):
-            assert isinstance(write.value, bytes)
-            if found[1] is not None:
-                segments[key], homes[found[0]] = write.value, None
-            elif write.if_version == 0:
-                new_homes[key] = write.value
-    if len(segments) <= UNSTAGED_MAX and sum(map(len, segments.values())) <= UNSTAGED_BYTES_MAX:
+    segments, homes, new_homes = _plan(writes)
+    if not segments:
         return Staged([], writes, {})
 
     checks = []
@@ -67,6 +57,29 @@ async def stage(kv: Clerk, writes: Sequence[Written], trials: RetryPolicy) -> St
     except OutcomeUnknown as error:
         raise Unavailable(f"could not write the segments of a large collection: {error}") from error
     return Staged(checks, [write for write in writes if write.key not in versions], versions)
+
+
+def staged_homes(writes: Sequence[Written]) -> list[bytes]:
+    """Return the homes under which `stage` writes, where a failed commit leaves garbage."""
+    return _plan(writes)[1]
+
+
+def _plan(writes: Sequence[Written]) -> tuple[dict[bytes, bytes], list[bytes], dict[bytes, bytes]]:
+    """Return the segments to stage, their homes, and the values of the homes that are new."""
+    segments: dict[bytes, bytes] = {}
+    new_homes: dict[bytes, bytes] = {}
+    homes: dict[bytes, None] = {}
+    for write in writes:
+        key = write.key
+        if isinstance(write, Put) and isinstance(key, bytes) and (found := parse_segment_key(key)):
+            assert isinstance(write.value, bytes)
+            if found[1] is not None:
+                segments[key], homes[found[0]] = write.value, None
+            elif write.if_version == 0:
+                new_homes[key] = write.value
+    if len(segments) <= UNSTAGED_MAX and sum(map(len, segments.values())) <= UNSTAGED_BYTES_MAX:
+        return {}, [], {}
+    return segments, list(homes), new_homes
 
 
 def _rounds(segments: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:

@@ -15,6 +15,7 @@ from shardkv.redis.data.rows import ReadRow
 from shardkv.redis.data.structures import Keyed, Value
 from shardkv.redis.data.tree import Leaf, Node
 from shardkv.redis.data.values import Segment
+from shardkv.redis.large_keys import LargeKeys
 
 CACHE_BYTES_MAX: Final = 64 * MIB
 ENTRY_BYTES: Final = 1500
@@ -44,9 +45,14 @@ class CacheEntry(NamedTuple):
 
 
 class ValueCache:
-    """The most recently used values, by store key."""
+    """The most recently used values, by store key.
+
+    Attributes:
+        large: The keys that held large collections, including those that are not cached.
+    """
 
     def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
+        self.large = LargeKeys()
         self._bytes_max = bytes_max
         self._bytes = 0
         self._known: OrderedDict[bytes, CacheEntry] = OrderedDict()

@@ -1,0 +1,211 @@
+"""Tests large collections of users whose permissions cover only some keys."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from random import Random
+
+import pytest
+
+from shardkv.access.table import User
+from shardkv.access.tokens import Credential
+from shardkv.errors import NotLoggedIn
+from shardkv.protocol.access import Identity
+from shardkv.redis import segment_gc
+from shardkv.redis.accounts import StoreSession
+from shardkv.redis.commands import keys
+from shardkv.redis.data.values import decode_value, encode_head
+from shardkv.redis.gateway import Gateway
+from tests.support.limited_users import Judged, with_users
+from tests.support.redis_cluster import Client
+from tests.support.redis_large import (
+    ADD,
+    KINDS,
+    MEMBERS,
+    READ_ALL,
+    fill,
+    filling,
+    leaked,
+    members,
+    stored,
+    tiny,  # noqa: F401
+)
+from tests.support.users import OPS, OTHER, READER, WRITER, secret, user
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("tiny")]
+
+
+class Users:
+    """One gateway in front of a cluster that enforces permissions. It is also the `Store`."""
+
+    def __init__(self, cluster: Judged) -> None:
+        self.cluster, self.ops = cluster, cluster.ops
+        self._users: dict[str, User] = {}
+        time = asyncio.get_running_loop().time
+        self.gateway = Gateway(self, lambda: 1_700_000_000 + time(), Random(0))
+        self.gateway.timer = time
+
+    @asynccontextmanager
+    async def opened(self, credential: Credential) -> AsyncIterator[tuple[StoreSession, Identity]]:
+        if credential.name not in self._users:
+            raise NotLoggedIn
+
+        async def who(is_used: bool) -> Identity:
+            now = self._users[credential.name]
+            return Identity(now.name, now.operates, now.reads, now.writes)
+
+        yield StoreSession(self.cluster.clerk(self._users[credential.name]), who), await who(False)
+
+    async def salt(self) -> bytes:
+        return b""
+
+    async def client(self, one: User) -> Client:
+        """Create or update a user, and log in."""
+        self._users[one.name] = one
+        self.cluster.change(one)
+        client = Client(self.gateway)
+        assert await client.ask(["AUTH", secret(one.name).token]) == "OK"
+        return client
+
+
+def play(story: Callable[[Users], Awaitable[None]]) -> None:
+    async def main(cluster: Judged) -> None:
+        users = Users(cluster)
+        await users.gateway.accounts.look()
+        try:
+            await story(users)
+        finally:
+            for connection in [*users.gateway.connections.values()]:
+                connection.abort()
+            await asyncio.sleep(0)
+            await users.gateway.accounts.close()
+
+    with_users(main)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_each_user_gets_what_its_prefix_allows(kind: str) -> None:
+    async def story(users: Users) -> None:
+        writer, reader, other = [await users.client(each) for each in (WRITER, READER, OTHER)]
+        await fill(writer, kind, "web/k")
+        assert await members(writer, kind, "web/k") == MEMBERS
+        assert await members(reader, kind, "web/k") == MEMBERS
+        before = await stored(users.ops)
+
+        read = READ_ALL[kind].format("web/k")
+        for command in (read, "COPY web/k other/k", "RENAME web/k other/k", "TYPE web/k"):
+            assert (await other.ask(command)).startswith("NOPERM"), command
+        for command in (ADD[kind].format("web/k", "new", 99), "DEL web/k", "COPY web/k web/c"):
+            assert (await reader.ask(command)).startswith("NOPERM"), command
+        assert (await writer.ask("RENAME web/k other/k")).startswith("NOPERM")
+        assert (await reader.ask("MULTI", *filling(kind, "web/n"), "EXEC")).startswith("NOPERM")
+        assert await stored(users.ops) == before
+
+        for command in ("COPY web/k web/c", "RENAME web/k web/r", "DEL web/c", "UNLINK web/r"):
+            assert await writer.ask(command) in (1, "OK")
+            assert not await leaked(users.ops), command
+        assert not await stored(users.ops)
+
+    play(story)
+
+
+@pytest.mark.parametrize("key", ["web/{tag}", "{web/7}k", "web/a}b", "web/{a", "web/}/list/"])
+def test_a_name_with_braces_covers_its_segments(key: str) -> None:
+    async def story(users: Users) -> None:
+        writer = await users.client(WRITER)
+        await fill(writer, "set", key)
+        assert await members(await users.client(READER), "set", key) == MEMBERS
+        assert await writer.ask(f"DEL {key}") == 1
+        assert not await leaked(users.ops)
+
+    play(story)
+
+
+def test_cached_segments_are_not_served_after_a_permission_is_revoked() -> None:
+    async def story(users: Users) -> None:
+        client = await users.client(WRITER)
+        await fill(client, "hash", "web/k")
+        assert await members(client, "hash", "web/k") == MEMBERS
+
+        users.cluster.change(WRITER._replace(writes=(b"else/",)))
+
+        for command in ("HGETALL web/k", f"HSETNX web/k {MEMBERS[0]} v", "LPUSH web/k x"):
+            assert (await client.ask(command)).startswith("NOPERM"), command
+
+    play(story)
+
+
+def test_a_rejected_commit_leaves_no_staged_segments() -> None:
+    async def story(users: Users) -> None:
+        await fill(await users.client(WRITER), "list", "web/k")
+        client = await users.client(user("both", reads=[b"web/"], writes=[b"other/"]))
+
+        assert (await client.ask("RENAME web/k other/k")).startswith("NOPERM")
+        assert not await leaked(users.ops)
+        reply = await client.ask("MULTI", "COPY web/k other/k", "COPY web/k web/c", "EXEC")
+        assert reply.startswith("NOPERM")
+        assert not await leaked(users.ops)
+
+    play(story)
+
+
+def test_a_head_that_names_an_ordinary_key_as_its_home_is_corrupt() -> None:
+    """Otherwise, a user with more permissions would delete that key along with the collection."""
+
+    async def story(users: Users) -> None:
+        await fill(await users.client(WRITER), "set", "web/k")
+        await users.ops.put("other/kept", "1")
+        value = decode_value(await users.ops.get("web/k"))
+        value.home = b"other/kept"
+        await users.ops.put("web/k", encode_head(value))
+
+        assert await (await users.client(OPS)).ask("DEL web/k web/none") == 1
+        assert await users.ops.get("other/kept") == b"1"
+
+    play(story)
+
+
+def test_a_collection_that_kept_its_segments_needs_permission_for_its_old_name(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def story(users: Users) -> None:
+        ops, other = await users.client(OPS), await users.client(OTHER)
+        await fill(ops, "list", "web/k")
+        assert await ops.ask("RENAME web/k other/k") == "OK"
+        assert await members(ops, "list", "other/k") == MEMBERS
+
+        assert (await members(other, "list", "other/k")).startswith("NOPERM")
+        assert not await leaked(users.ops)
+
+    monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)
+    play(story)
+
+
+def test_the_owner_of_a_database_frees_its_segments_with_flushdb() -> None:
+    async def story(users: Users) -> None:
+        await fill(await users.client(WRITER), "set", "web/k")
+        client = await users.client(user("one", writes=[b"\0\1"]))
+        await client.ask("SELECT 1")
+        await fill(client, "set", "k")
+
+        assert await client.ask("FLUSHDB") == "OK"
+        assert not await leaked(users.ops)
+
+    play(story)
+
+
+def test_a_user_who_cannot_sweep_does_not_take_the_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(users: Users) -> None:
+        client = await users.client(user("databases", writes=[b"\0"]))
+        await client.ask("SELECT 1")
+        await fill(client, "set", "k")
+        await client.ask("PEXPIRE k 1")
+        await asyncio.sleep(2)
+        assert await leaked(users.ops)
+
+        await users.client(OPS)
+        await asyncio.sleep(3)
+        assert not await leaked(users.ops)
+
+    monkeypatch.setattr(segment_gc, "SECOND_LOOK_SECONDS", 1)
+    play(story)
