@@ -79,7 +79,9 @@ def number(value: float) -> bytes:
 def encode(reply: Reply, protocol: int = 2) -> bytes:
     """Encode a reply in protocol version 2 or 3. Raise `ErrorReply` if it is too long."""
     encoder = _ENCODERS.get(type(reply))
-    assert encoder is not None, f"unsupported reply type: {type(reply).__name__}"
+    if encoder is None:
+        assert isinstance(reply, ErrorReply), f"unsupported reply type: {type(reply).__name__}"
+        encoder = _error
     return encoder(reply, protocol)
 
 

@@ -273,3 +273,17 @@ async def test_xread_follows_a_large_stream_that_is_being_trimmed(world: World) 
         assert await reader.next() == [["k", [[f"{number}-1", ["f", "v"]]]]]
         reader.send(f"XREAD BLOCK 0 STREAMS k {number}-1")
     assert not await leaked(world.kv)
+
+
+@story
+async def test_a_collection_that_lost_a_segment_gives_an_error_and_can_be_deleted(
+    world: World,
+) -> None:
+    await fill(world.client(), "list", "k")
+    await world.kv.delete(max([row.key async for row in world.kv.list("{k}/")]))
+    client = world.client(1)
+
+    for commands in (["LRANGE k 0 -1"], ["COPY k c"], ["MULTI", "LREM k 0 x", "EXEC"]):
+        assert (await client.ask(*commands)).startswith("ERR this value was changed")
+    assert await client.ask("DEL k") == 1
+    assert not await leaked(world.kv)
