@@ -6,7 +6,7 @@ import shlex
 import stat
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -31,12 +31,11 @@ from shardkv.interchange.native import (
     BadExport,
     ExpiringRow,
     FilePart,
-    prefixed,
     read_export,
     starts_with_header,
     ttl_of,
 )
-from shardkv.interchange.redis_segments import prefixed_value
+from shardkv.interchange.redis_segments import home_of_row
 from shardkv.interchange.rows import ImportOptions, MalformedFile, UnknownFormat
 from shardkv.interchange.source import Source, rereadable
 from shardkv.interchange.writers import WRITERS
@@ -45,6 +44,7 @@ from shardkv.types import Version
 from shardkv.util.text import shown
 
 if TYPE_CHECKING:
+    from shardkv.client.clerk import Clerk
     from shardkv.client.recipes.files import Files
 
 FILES_IN_FLIGHT_MAX: Final = 128
@@ -192,14 +192,22 @@ async def _import_export(
     from shardkv.cli.failures import refused
 
     try:
-        total = await asyncio.to_thread(
-            lambda: sum(not getattr(row, "at", 0) for row in read_export(file))
-        )
+        total, homes = await asyncio.to_thread(_survey, file)
     except BadExport as error:
         raise refused(f"{shown(str(source))}: {error}; nothing was written") from None
     async with request.store(writes=True) as store:
         with progress(total) as advance:
-            return await put_rows(store, read_export(file), prefix, advance, store.files)
+            return await put_rows(store, read_export(file), prefix, advance, store.files, homes)
+
+
+def _survey(file: BinaryIO) -> tuple[int, set[bytes]]:
+    """Check a whole export, and return its number of keys and the homes of its collections."""
+    total, homes = 0, set()
+    for row in read_export(file):
+        total += not getattr(row, "at", 0)
+        if not isinstance(row, FilePart) and (home := home_of_row(row[0], row[1])):
+            homes.add(home)
+    return total, homes
 
 
 def _validated(source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions) -> Source:
@@ -241,18 +249,22 @@ async def _import_rows(request: Request, source: Source) -> ImportProgress:
 
 
 async def put_rows(
-    store: WritableStore,
+    store: "Clerk",
     rows: Iterator[tuple[bytes, bytes] | ExpiringRow | FilePart],
     prefix: bytes = b"",
     advance: Callable[[int], None] = lambda _: None,
     files: "Files | None" = None,
+    homes: Collection[bytes] = (),
 ) -> ImportProgress:
     """Write each row, limiting the number of rows and bytes in flight.
 
     Args:
         files: The destination for rows that are file parts.
+        homes: See `RowImporter`.
     """
-    tally = ImportProgress()
+    from shardkv.client.row_import import RowImporter
+
+    importer, tally = RowImporter(store, prefix, homes), ImportProgress()
     room = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
     started = time.monotonic()
 
@@ -279,17 +291,19 @@ async def put_rows(
                     await put_file(row)
                     advance(1)
                     continue
-            if row is None:
-                return
-            key, value = row[0], prefixed_value(prefix, row[0], row[1])
+                if row is None:
+                    return
+                key, value = row[0], row[1]
+                await room.take(len(value))  # Under the lock, so that the writes start in order.
             try:
-                async with room.for_bytes(len(value)):
-                    await store.put(prefixed(prefix, key), value, ttl=ttl_of(row))
+                await importer.put(key, value, ttl_of(row))
             except KeyTooLong as error:  # The prefix made the key too long.
                 tally.skipped.append(skipped_for(key, error))
             else:
                 tally.files += 1
                 tally.bytes += len(value)
+            finally:
+                await room.give_back(len(value))
             advance(1)
 
     with _counted(tally):

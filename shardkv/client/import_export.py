@@ -8,11 +8,20 @@ import errno
 import os
 import re
 import warnings
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, TypeVar
 
+from shardkv.client.row_import import RowImporter
 from shardkv.client.txn.ttl_client import NO_TTL
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.file_errors import IsAFile
@@ -73,21 +82,34 @@ class Importer:
 
     async def write(self, records: Iterable[Record]) -> None:
         """Write the rows. After an error, `progress` describes the state of the store."""
+
+        def put_latest(batch: Sequence[Record]) -> Iterable[Awaitable[object]]:
+            latest = {record.key: record for record in batch}
+            return [self._store.put(key, value, ttl=ttl) for _, key, value, ttl in latest.values()]
+
+        await self._write(records, put_latest)
+
+    async def _write(
+        self,
+        records: Iterable[Record],
+        put: Callable[[Sequence[Record]], Iterable[Awaitable[object]]],
+    ) -> None:
         rest = iter(records)
         while batch := await asyncio.to_thread(_next_batch, rest):
             self._batch = batch
-            latest = {record.key: record for record in batch}
-            await _all(
-                self._store.put(key, value, ttl=ttl) for _, key, value, ttl in latest.values()
-            )
+            await _all(put(batch))
             self._batch = ()
             self.rows += len(batch)
             self.size += sum(len(record.value) for record in batch)
             self._advance(len(batch))
 
-    async def write_export(self, file: BinaryIO, prefix: bytes) -> None:
-        """Write the rows and files of a validated export in the checksummed format."""
-        rows = native.read_export(file)
+    async def write_export(self, file: BinaryIO, prefix: bytes, homes: Collection[bytes]) -> None:
+        """Write the rows and files of a validated export in the checksummed format.
+
+        Args:
+            homes: See `RowImporter`.
+        """
+        rows, importer = native.read_export(file), RowImporter(self._store, prefix, homes)
         parts: list[native.FilePart] = []
 
         def until_next_file() -> Iterator[Record]:
@@ -95,10 +117,12 @@ class Importer:
                 if isinstance(row, native.FilePart):
                     parts.append(row)
                     return
-                value = redis_segments.prefixed_value(prefix, row.key, row.value)
-                yield Record(0, native.prefixed(prefix, row.key), value, native.ttl_of(row))
+                yield Record(0, row.key, row.value, native.ttl_of(row))
 
-        await self.write(until_next_file())
+        def put_all(batch: Sequence[Record]) -> Iterable[Awaitable[object]]:
+            return [importer.put(key, value, ttl) for _, key, value, ttl in batch]
+
+        await self._write(until_next_file(), put_all)
         while parts:
             part = parts.pop()
             async with self._store.files.open(prefix + part.key, "wb") as out:
@@ -109,7 +133,7 @@ class Importer:
                     await out.write(following.data)
             self.rows += 1
             self.size += part.size
-            await self.write(until_next_file())
+            await self._write(until_next_file(), put_all)
 
     def progress(self) -> str:
         """Describe what an import that stopped early has written."""
@@ -275,9 +299,10 @@ async def import_file(
         for assumption in assumptions:
             warnings.warn(f"{shown(name)}: {_with_keywords(assumption)}", stacklevel=3)
         try:
-            await (
-                importer.write_export(file, prefix) if source is None else importer.write(source)
-            )
+            if isinstance(source, Source):
+                await importer.write(source)
+            else:
+                await importer.write_export(file, prefix, source)
         except (ShardKVError, OSError) as error:
             error.add_note(f"import incomplete: {importer.progress()}")
             raise
@@ -286,17 +311,23 @@ async def import_file(
 
 def _validate(
     file: BinaryIO, name: str, prefix: bytes, options: ImportOptions, warn: Callable[[str], None]
-) -> Source | None:
-    """Check a whole file. Return its rows, or None if it is in the checksummed format."""
+) -> Source | set[bytes]:
+    """Check a whole file, and return its rows.
+
+    For the checksummed format, return the homes of its Redis collections instead.
+    """
     if not native.starts_with_header(file, options):
         return Source(file, name, prefix, options, warn)
+    homes = set()
     try:
         for row in native.read_export(file):
             if len(native.prefixed(prefix, row.key)) > KEY_BYTES_MAX:
                 raise MalformedFile(f"with the prefix, key {quoted(row.key)} is too long")
+            if not isinstance(row, native.FilePart):
+                homes.add(redis_segments.home_of_row(row.key, row.value))
     except native.BadExport as error:
         raise MalformedFile(str(error)) from None
-    return None
+    return {home for home in homes if home is not None}
 
 
 def _with_keywords(message: str) -> str:

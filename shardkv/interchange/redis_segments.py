@@ -1,41 +1,64 @@
-"""Moves the segments of large Redis collections along with their keys in an import with a prefix.
+"""Recognizes the rows of large Redis collections in an export, and renames their segments.
 
-A collection's head and its home name each other, and its segments' keys contain its name. The
+A collection's head and its home name each other, and its segments' keys start with its home. The
 formats are defined in `shardkv/redis/data/segments.py` and `values.py`.
 """
 
 import re
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgpack
 
-_KEY: Final = re.compile(rb"\{.*\}/list/[0-9a-f]{16}(/[0-9]{1,19})?", re.DOTALL)
+_MARK: Final = b"\xc1redis1"
+_KEY: Final = re.compile(rb"(\{.*\}/list/[0-9a-f]{16})(/[0-9]{1,19})?", re.DOTALL)
 _BEFORE_HOME: Final = re.compile(
-    rb"\xc1redis1(?:\x94\xa5LHOME|\x96\xa4TREE\xc4.(?:hash|set|zset|list|stream))", re.DOTALL
+    _MARK + rb"(?:\x94\xa5LHOME|\x96\xa4TREE\xc4.(?:hash|set|zset|list|stream))", re.DOTALL
 )
 """The start of a head, which continues with its home and its own key."""
 
 
-def prefixed_key(prefix: bytes, key: bytes) -> bytes | None:
-    """Return the new key of a segment or a home, or None for any other key."""
-    return b"{" + prefix + key[1:] if _KEY.fullmatch(key) else None
+class Head(NamedTuple):
+    """The value of a large collection's key, split around its home and its own key."""
+
+    before: bytes
+    home: bytes
+    after: bytes
+
+    def encode(self, key: bytes, home: bytes) -> bytes:
+        """Return the value to store at `key` if the segments are under `home`."""
+        names: bytes = msgpack.packb(home) + msgpack.packb(key)
+        return self.before + names + self.after
 
 
-def prefixed_value(prefix: bytes, key: bytes, value: bytes) -> bytes:
-    """Return a row's value with the prefix added to the keys that it refers to, if any."""
-    if not prefix:
-        return value
-    if (found := _KEY.fullmatch(key)) is not None:
-        return value if found[1] else prefix + value
+def parse_head(key: bytes, value: bytes) -> Head | None:
+    """Parse the head of a collection. Return None for any other row."""
     if (start := _BEFORE_HOME.match(value)) is None:
-        return value
+        return None
     fields = msgpack.Unpacker()
     fields.feed(value[start.end() :])
     try:
         home, owner = fields.unpack(), fields.unpack()
     except (ValueError, msgpack.UnpackException):  # Another program wrote these bytes.
-        return value
-    if owner != key or not isinstance(home, bytes):
-        return value
-    names: bytes = msgpack.packb(prefixed_key(prefix, home) or home) + msgpack.packb(prefix + key)
-    return start[0] + names + value[start.end() + fields.tell() :]
+        return None
+    if owner != key or not isinstance(home, bytes) or home_of_key(home) != home:
+        return None
+    return Head(start[0], home, value[start.end() + fields.tell() :])
+
+
+def home_of_key(key: bytes) -> bytes | None:
+    """Return the home if the key has the form of a segment or a home."""
+    found = _KEY.fullmatch(key)
+    return None if found is None else found[1]
+
+
+def home_of_row(key: bytes, value: bytes) -> bytes | None:
+    """Return the home if the row's value shows that it is a head or a segment."""
+    if not value.startswith(_MARK):
+        return None
+    head = parse_head(key, value)
+    return home_of_key(key) if head is None else head.home
+
+
+def prefixed_key(prefix: bytes, key: bytes) -> bytes | None:
+    """Return the new key of a segment or a home, or None for any other key."""
+    return b"{" + prefix + key[1:] if _KEY.fullmatch(key) else None
