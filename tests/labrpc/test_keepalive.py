@@ -100,7 +100,7 @@ def test_a_client_that_computes_for_long_gets_all_its_answers() -> None:
     try:
         while not where:
             time.sleep(0.01)
-        run(ask())
+        run(ask(), asyncio.new_event_loop)  # Its clock counts the computation.
     finally:
         over.set()
         node.join()

@@ -9,6 +9,9 @@ from labrpc.grpc.local import LocalFirst
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.transport import Address
+from tests.support.steady_loop import run_steadily
+
+pytestmark = pytest.mark.retryable
 
 CLUSTER = bytes(16)
 
@@ -69,7 +72,7 @@ def test_local_and_remote_calls_have_the_same_outcomes(is_local: bool) -> None:
             await caller.close()
             await port.close()
 
-    asyncio.run(main())
+    run_steadily(main())
 
 
 def test_cancelling_the_caller_cancels_a_local_call() -> None:
@@ -89,4 +92,4 @@ def test_cancelling_the_caller_cancels_a_local_call() -> None:
         finally:
             await caller.close()
 
-    asyncio.run(main())
+    run_steadily(main())

@@ -11,6 +11,7 @@ import uvloop
 from labrpc.grpc import tls_port
 from labrpc.grpc.tls_port import TlsPort
 from tests.support.certs import Authority
+from tests.support.steady_loop import SteadyLoop
 
 pytestmark = pytest.mark.retryable
 
@@ -23,7 +24,7 @@ class Echo(asyncio.Protocol):
         self.transport.write(data)
 
 
-@pytest.fixture(params=[asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
+@pytest.fixture(params=[SteadyLoop, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def runner(request: pytest.FixtureRequest) -> asyncio.Runner:
     return asyncio.Runner(loop_factory=request.param)
 

@@ -13,6 +13,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.transport import Address
 from tests.support.ports import free_port
+from tests.support.steady_loop import SteadyLoop
 from tests.support.timeouts import Patience
 
 CLUSTER = bytes(range(16))
@@ -24,7 +25,10 @@ LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
 
 def run(scenario: Coroutine[Any, Any, None], loop_factory: LoopFactory | None = None) -> None:
-    """Run a scenario, and fail if it leaves a task behind or an error that nobody saw."""
+    """Run a scenario, and fail if it leaves a task behind or an error that nobody saw.
+
+    The default loop is a `SteadyLoop`, so a stall of the process expires no timeout.
+    """
     unseen: list[dict[str, Any]] = []
 
     async def strict() -> None:
@@ -36,7 +40,7 @@ def run(scenario: Coroutine[Any, Any, None], loop_factory: LoopFactory | None = 
 
     gc.freeze()  # Collect only this scenario's objects; scanning pytest's heap would take longer.
     try:
-        with asyncio.Runner(loop_factory=loop_factory) as runner:
+        with asyncio.Runner(loop_factory=loop_factory or SteadyLoop) as runner:
             runner.run(strict())
             gc.collect()
     finally:

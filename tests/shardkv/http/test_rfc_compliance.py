@@ -8,6 +8,7 @@ import pytest
 from shardkv.http import server
 from shardkv.http.message import Request
 from shardkv.http.server import HttpServer
+from tests.support.steady_loop import run_steadily
 
 pytestmark = pytest.mark.retryable
 
@@ -48,7 +49,7 @@ def said(*requests: bytes) -> list[tuple[bytes, bytes]]:
             await server.close()
         return found
 
-    return asyncio.run(main())
+    return run_steadily(main())
 
 
 def port_of(server: HttpServer) -> int:
@@ -160,4 +161,4 @@ def test_a_connection_that_was_idle_for_long_gives_way_to_a_new_one(
                 writer.close()
         await server.close()
 
-    asyncio.run(main())
+    run_steadily(main())

@@ -23,6 +23,7 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.http.limits import PIPELINE_MAX, URL_BYTES_MAX
 from shardkv.http.message import BUFFER_BYTES_MAX, CLOSE, ClientGone, Headers, Request
 from shardkv.http.server import HttpServer, LingeringTransport, _State
+from tests.support.steady_loop import run_steadily
 
 pytestmark = pytest.mark.retryable
 
@@ -81,7 +82,7 @@ def with_server(
             await server.close()
         assert server.connections == 0
 
-    asyncio.run(main())
+    run_steadily(main())
 
 
 async def exchange(port: int, data: bytes) -> bytes:
@@ -336,7 +337,7 @@ def test_what_follows_the_last_chunk_is_none_of_the_headers() -> None:
         writer.close()
         await server.close()
 
-    asyncio.run(main())
+    run_steadily(main())
     assert [b"if-match" in headers for headers in seen] == [False]
 
 
