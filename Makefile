@@ -93,7 +93,8 @@ docker-run: docker-build  ## start a cluster of three containers (needs Docker C
 
 # The tests of a file run on one worker, so that tests of real processes can share a cluster.
 # tests/conftest.py assigns the files. The tests also run fresh simulator seeds for SIM_SECONDS on two cores.
-TESTS = SIM_SECONDS=$(SIM_SECONDS) $(LIMIT) $(TEST_SECONDS_MAX) $(BIN)/python -m pytest -q
+# Hypothesis's `ci` profile generates the same examples in every run and sets no deadline for them.
+TESTS = SIM_SECONDS=$(SIM_SECONDS) $(LIMIT) $(TEST_SECONDS_MAX) $(BIN)/python -m pytest -q --hypothesis-profile=ci
 test: $(DEV_STAMP)  ## run the quick tests (under 3 minutes); PYTEST_ARGS=tests/raft selects a directory
 	$(TESTS) -n 3 --dist loadfile -m 'not (slow or release or real)' $(PYTEST_ARGS)
 

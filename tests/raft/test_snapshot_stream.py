@@ -5,6 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from labrpc.sim.loop import run
 from raft.errors import BadChunk
 from raft.host.snapshot_stream import ChunkReply, SnapshotChunk, SnapshotReceiver, SnapshotSender
 from raft.types import EntryId, Index, ReplicaId, SnapshotMeta, Term
@@ -166,7 +167,7 @@ def test_a_new_stream_replaces_the_staging(newer: SnapshotChunk) -> None:
 
 
 def test_sender_repeats_what_was_lost_and_closes_its_capture() -> None:
-    async def run() -> tuple[list[int], bool, bool]:
+    async def main() -> tuple[list[int], bool, bool]:
         capture = FakeCapture(b"a", b"b")
         sender = SnapshotSender(reply_seconds=0.005)
         posted: list[int] = []
@@ -180,11 +181,11 @@ def test_sender_repeats_what_was_lost_and_closes_its_capture() -> None:
         complete = await sender.run(capture, 1, N1, N2, Term(3), lossy)
         return posted, complete, capture.closed
 
-    assert asyncio.run(run()) == ([0, 0, 1, 1], True, True)
+    assert run(main()) == ([0, 0, 1, 1], True, True)
 
 
 def test_sender_gives_up_on_silence_and_on_a_refusal() -> None:
-    async def run(refuse: bool) -> bool:
+    async def main(refuse: bool) -> bool:
         sender = SnapshotSender(reply_seconds=0.001)
 
         def post(sent: SnapshotChunk) -> None:
@@ -194,12 +195,12 @@ def test_sender_gives_up_on_silence_and_on_a_refusal() -> None:
 
         return await sender.run(FakeCapture(b"a", b"b"), 1, N1, N2, Term(3), post)
 
-    assert not asyncio.run(run(refuse=False))
-    assert not asyncio.run(run(refuse=True))
+    assert not run(main(refuse=False))
+    assert not run(main(refuse=True))
 
 
 def test_sender_ignores_answers_to_earlier_chunks_and_streams() -> None:
-    async def run() -> list[int]:
+    async def main() -> list[int]:
         sender = SnapshotSender(reply_seconds=0.01)
         posted: list[int] = []
 
@@ -214,4 +215,4 @@ def test_sender_ignores_answers_to_earlier_chunks_and_streams() -> None:
         assert await sender.run(FakeCapture(b"a", b"b", b"c"), 1, N1, N2, Term(3), post)
         return posted
 
-    assert asyncio.run(run()) == [0, 0, 1, 1, 2, 2]
+    assert run(main()) == [0, 0, 1, 1, 2, 2]

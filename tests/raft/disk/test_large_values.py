@@ -35,6 +35,7 @@ from raft.disk.records import (
 )
 from raft.errors import DataUnusable, StorageFailed
 from raft.types import Entry, EntryKind, GroupId, Index, Term
+from tests.support.descriptors import open_descriptors
 from tests.support.seeds import some
 
 SHORT = LevelDBOptions(write_buffer_bytes=64 * 1024, large_bytes=100)
@@ -219,18 +220,19 @@ def test_what_leveldb_refers_to_is_on_the_disk(tmp_path: Path, synced: dict[int,
 def test_few_files_are_open_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that gets no file from the system must end, and a batch may hold hundreds."""
     real, most = os.fsync, 0
+    before: set[tuple[str, str]] = set()
 
     def fsync(handle: int) -> None:
         nonlocal most
-        most = max(most, len(os.listdir("/proc/self/fd")))
+        most = max(most, len(open_descriptors() - before))
         real(handle)
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db", SHORT)
-        before = len(os.listdir("/proc/self/fd"))
+        before.update(open_descriptors())
         monkeypatch.setattr(os, "fsync", fsync)
         await disk.sync([(b"%d" % number, bytes(100)) for number in range(100)])
-        assert OPEN_MAX <= most - before <= OPEN_MAX + 2
+        assert OPEN_MAX <= most <= OPEN_MAX + 2
         await disk.close()
 
     asyncio.run(main())
@@ -580,14 +582,14 @@ def test_a_store_that_failed_keeps_no_file_open(
         told: list[BaseException] = []
         disk = LevelDB.create(tmp_path / "db", SHORT, on_failure=told.append)
         await disk.sync([(b"k", b"v" * 100)])
-        before = set(os.listdir("/proc/self/fd"))
+        before = open_descriptors()
         with monkeypatch.context() as patch:
             patch.setattr(os, "fsync", full)
             with pytest.raises(StorageFailed, match="No space left"):
                 await disk.sync([(b"%d" % number, bytes(100)) for number in range(5)])
         assert len(told) == 1
         await disk.close()
-        assert set(os.listdir("/proc/self/fd")) <= before
+        assert open_descriptors() <= before
 
     asyncio.run(main())
 

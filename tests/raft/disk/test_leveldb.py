@@ -33,6 +33,7 @@ from raft.disk.worker import Worker
 from raft.disk.write_buffer import Batch
 from raft.errors import DataInUse, DataUnusable, StorageFailed
 from raft.ports import DiskSnapshot, Reader, Write
+from tests.support.descriptors import open_descriptors
 
 REPOSITORY = Path(__file__).parents[3]
 
@@ -854,6 +855,7 @@ def test_a_flush_that_flushed_nothing_is_a_failure(
             for handle in (*held, spare):
                 os.close(handle)
         assert told
+        await disk.close()
 
     asyncio.run(main())
 
@@ -1179,14 +1181,14 @@ def test_files_and_threads_go_with_the_handles(tmp_path: Path) -> None:
     """Bound B8."""
 
     async def main() -> None:
-        before = len(os.listdir("/proc/self/fd"))
+        before = open_descriptors()
         for life in range(5):
             made = LevelDB.create if life == 0 else None
             path = tmp_path / "db"
             disk = made(path) if made else LevelDB.open(path, trust_log=True)
             await disk.sync([(b"%d" % life, b"")])
             await disk.close()
-        assert len(os.listdir("/proc/self/fd")) == before
+        assert open_descriptors() <= before
 
     asyncio.run(main())
 
@@ -1197,7 +1199,7 @@ def test_a_table_that_is_open_holds_no_file(tmp_path: Path) -> None:
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db", replace(DATA_OPTIONS, write_buffer_bytes=1 << 20))
-        before = len(os.listdir("/proc/self/fd"))
+        before = open_descriptors()
         keys = [b"%d" % n for n in range(1_000)]
         for key in keys:
             disk.write([(key, os.urandom(1 << 15))])
@@ -1205,7 +1207,7 @@ def test_a_table_that_is_open_holds_no_file(tmp_path: Path) -> None:
         disk._db.compact_range(start=b"", stop=b"a")
         assert all(disk.get(key) for key in keys)
         tables = len(list((tmp_path / "db").glob("*.ldb")))
-        opened = len(os.listdir("/proc/self/fd")) - before
+        opened = len(open_descriptors() - before)
         await disk.close()
 
         assert tables > 10

@@ -61,6 +61,7 @@ def test_a_node_that_ran_out_of_files_is_not_told_to_throw_its_data_away(tmp_pat
         disk.write([(b"a", b"1")])
         with no_file_left(), pytest.raises(OutOfFiles):
             await disk.flush()
+        await disk.close()
 
     asyncio.run(main())
     (error,) = told

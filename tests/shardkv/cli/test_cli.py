@@ -24,10 +24,11 @@ from shardkv.cli.server import quorum_notes
 from shardkv.errors import Unavailable, Unfinished, no_node_reachable_error
 from shardkv.settings.table import ConfigError
 from shardkv.version import __version__
-from tests.support.ports import free_base_port
+from tests.support.ports import free_base_port, free_port
 
 ROOT = Path(__file__).parents[3]
-DEAD = "127.0.0.1:1"  # nobody listens there
+# These ports are reserved, so nothing listens on them. They vary, so keep them out of test IDs.
+DEAD, ALSO_DEAD = (f"127.0.0.1:{free_port()}" for _ in range(2))
 
 
 @pytest.fixture(autouse=True)
@@ -362,6 +363,7 @@ def test_wrong_usage_is_one_line_and_2(
     assert not Path("d").exists()
 
 
+@pytest.mark.retryable
 @pytest.mark.parametrize(
     "command",
     [
@@ -387,19 +389,20 @@ def test_wrong_usage_is_one_line_and_2(
 def test_a_dead_cluster_is_3_within_the_time_and_names_each_reason(
     capsys: pytest.CaptureFixture[str], command: list[str]
 ) -> None:
-    endpoints = f"{DEAD},127.0.0.1:2"
+    endpoints = f"{DEAD},{ALSO_DEAD}"
     at = [endpoints] if command[0] == "init" else ["--endpoints", endpoints]
     status, out, err = said(capsys, *command, *at, "--timeout", "1")
 
     assert (status, out) == (3, "")
     assert "no node is reachable" in err
     assert DEAD in err
-    assert "127.0.0.1:2" in err
+    assert ALSO_DEAD in err
     waits = command == ["ctl", "wait"]  # it says at once what for
     assert err.count("\n") == 1 + waits
     assert not Path("d").exists()
 
 
+@pytest.mark.retryable
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -410,7 +413,7 @@ def test_a_dead_cluster_is_3_within_the_time_and_names_each_reason(
         ["--endpoints", DEAD, "ctl", "--timeout", "0.5", "query"],
         ["get", "k", "--server", "localhost:1", "--timeout", "9", "--server", DEAD, "--timeout=1"],
     ],
-    ids=" ".join,
+    ids=lambda arguments: " ".join(arguments).replace(DEAD, "DEAD"),
 )
 def test_options_by_other_names_and_before_the_command(
     capsys: pytest.CaptureFixture[str], arguments: list[str]
@@ -467,6 +470,7 @@ def test_a_node_beside_machines_of_their_own_says_where_it_is() -> None:
     assert default_address("n4", {"first": "127.0.0.1:7400"}) is None
 
 
+@pytest.mark.retryable
 def test_json_mode_has_errors_in_json(capsys: pytest.CaptureFixture[str]) -> None:
     status, out, err = said(capsys, "get", "k", "--endpoints", DEAD, "--json", "--timeout", "1")
 
@@ -487,6 +491,7 @@ def test_the_environment_is_asked_before_the_file(
     assert "SHARDKV_ENDPOINTS: 'nonsense' must be HOST:PORT" in err
 
 
+@pytest.mark.retryable
 def test_the_list_that_nodes_are_started_with_leads_commands_to_them_too(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -499,24 +504,25 @@ def test_the_list_that_nodes_are_started_with_leads_commands_to_them_too(
     assert DEAD in err
 
     made = new_cluster_file(
-        ClusterOptions(data=Path("data").absolute(), base_port=2000), cluster="0" * 32
+        ClusterOptions(data=Path("data").absolute(), base_port=free_base_port(3)), cluster="0" * 32
     )
     Path("data").mkdir()
     made.write(Path("data"))
     assert "none of the 3 nodes is responding" in said(capsys, "get", "k", "--timeout", "1")[2]
 
 
+@pytest.mark.retryable
 def test_nodes_whose_directories_are_here_are_found(capsys: pytest.CaptureFixture[str]) -> None:
     """As those of `shardkv server -data-dir=./data1`, which leaves no file of the cluster."""
-    for number in (1, 2):
+    for number, address in enumerate((DEAD, ALSO_DEAD), 1):
         Path(f"data{number}").mkdir()
-        Path(f"data{number}/node.yaml").write_text(f"node: n{number}\nclient: 127.0.0.1:{number}\n")
+        Path(f"data{number}/node.yaml").write_text(f"node: n{number}\nclient: {address}\n")
 
     status, _, err = said(capsys, "get", "k")
 
     assert status == 3
-    assert "127.0.0.1:1" in err
-    assert "127.0.0.1:2" in err
+    assert DEAD in err
+    assert ALSO_DEAD in err
 
 
 @pytest.mark.parametrize(
@@ -642,6 +648,7 @@ def test_who_waits_for_one_node_is_not_asked_whether_the_cluster_runs() -> None:
     assert (waited.status, waited.code) == (silent.status, silent.code)
 
 
+@pytest.mark.retryable
 @pytest.mark.parametrize("here", [".", "data"])
 def test_who_made_the_cluster_is_told_how_to_start_it(
     tmp_path: Path,
@@ -652,7 +659,9 @@ def test_who_made_the_cluster_is_told_how_to_start_it(
     """Beside the data and inside it. It was asked whether these are its nodes' ports."""
     data = tmp_path / "data"
     data.mkdir()
-    new_cluster_file(ClusterOptions(data=data, base_port=1024), cluster="ab" * 16).write(data)
+    new_cluster_file(
+        ClusterOptions(data=data, base_port=free_base_port(3)), cluster="ab" * 16
+    ).write(data)
     monkeypatch.chdir(tmp_path / here)
 
     assert run(["get", "k", "--timeout", "2"]) == Exit.UNKNOWN

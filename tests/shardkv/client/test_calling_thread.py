@@ -455,7 +455,7 @@ def test_a_signal_handler_may_write_to_the_shard_of_the_call_that_it_interrupts(
         world.kv.append("log", "outer")
 
     assert world.kv.get("log") == b"outerinner"
-    (outer, _), (inner, _) = world.numbers(b"log")
+    (outer, _), (inner, _) = dict.fromkeys(world.numbers(b"log"))  # without retries
     assert outer != inner, "a session has one user at a time"
 
 
@@ -483,16 +483,19 @@ def test_periodic_signals_do_not_extend_a_timeout(world: World) -> None:
             signal_main_thread()
             await asyncio.sleep(0.01)
 
-    world.hooks.append(keep_signalling)
+    world.hooks.append(silence)
     with handling(lambda: signals.append(1)):
+        signalling = asyncio.run_coroutine_threadsafe(keep_signalling(), world.kv._own._loop)
         try:
+            wait_for(lambda: signals, "the first signal")
             with pytest.raises(OutcomeUnknown):
                 world.kv.put("k", "v", timeout=0.1)
         finally:
-            world.on_loop(returned.set)
+            returned.set()
+            signalling.result()
 
-    assert 0 < len(signals) < 200
-    assert len(world.numbers(b"k")) == 1
+    assert len(signals) < 200
+    assert len(wait_for(lambda: world.numbers(b"k"), "the write reaches the node")) == 1
 
 
 @pytest.mark.patches

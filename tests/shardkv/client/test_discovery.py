@@ -23,11 +23,13 @@ from shardkv.client import discovery
 from shardkv.client.discovery import ClusterMismatch, find_cluster
 from shardkv.errors import InvalidArgument, ShardKVError, Unavailable
 from shardkv.settings.tls import TlsFiles
+from tests.support.ports import free_port
+from tests.support.steady_loop import run_steadily
 
 pytestmark = pytest.mark.retryable
 
 ONE, OTHER = b"1" * 16, b"2" * 16
-DEAD = "127.0.0.1:1"
+DEAD = f"127.0.0.1:{free_port()}"
 
 
 class Speaks:
@@ -64,7 +66,7 @@ def test_dead_addresses_are_skipped() -> None:
         async with node_of(ONE) as node:
             assert await find_cluster([DEAD, node], timeout=5) == ClusterInfo(ONE)
 
-    asyncio.run(scenario())
+    run_steadily(scenario())
 
 
 def test_the_same_trouble_reads_the_same_whoever_refuses_first(
@@ -81,7 +83,7 @@ def test_the_same_trouble_reads_the_same_whoever_refuses_first(
     said = set()
     for _ in range(2):
         with pytest.raises(Unavailable) as nobody:
-            asyncio.run(find_cluster(["a:1", "b:1"], timeout=5, again=False))
+            run_steadily(find_cluster(["a:1", "b:1"], timeout=5, again=False))
         said.add(str(nobody.value))
         pauses = {"a:1": 0.02, "b:1": 0.0}
 
@@ -156,7 +158,7 @@ def test_addresses_of_two_clusters_are_refused() -> None:
             assert address in str(refused.value)
             assert cluster.hex() in str(refused.value)
 
-    asyncio.run(scenario())
+    run_steadily(scenario())
 
 
 def test_a_node_of_no_cluster_is_no_node() -> None:
@@ -165,7 +167,7 @@ def test_a_node_of_no_cluster_is_no_node() -> None:
             with pytest.raises(Unavailable, match="responds, but does not belong to a cluster"):
                 await find_cluster([node], timeout=0.5)
 
-    asyncio.run(scenario())
+    run_steadily(scenario())
 
 
 def test_a_port_that_is_none_for_clients_is_called_so() -> None:
@@ -188,7 +190,7 @@ def test_a_port_that_is_none_for_clients_is_called_so() -> None:
         finally:
             await peers.close()
 
-    asyncio.run(main())
+    run_steadily(main())
 
 
 def test_a_client_that_is_cancelled_while_it_closes_leaves_nothing_behind(
@@ -223,7 +225,7 @@ def test_a_client_that_is_cancelled_while_it_closes_leaves_nothing_behind(
         closed.append(self)
 
     monkeypatch.setattr(GrpcTransport, "close", to_its_end)
-    asyncio.run(main())
+    run_steadily(main())
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1", "http://127.0.0.1:7400", "127.0.0.1:7400,n1"])
@@ -233,7 +235,7 @@ def test_what_is_no_address_is_not_waited_for(text: str) -> None:
             async with aio.connect(text):
                 pass
 
-    asyncio.run(main())
+    run_steadily(main())
 
 
 @pytest.mark.parametrize("endpoints", [None, b"127.0.0.1:7400", 7400, [b"127.0.0.1:7400"]])
@@ -243,7 +245,7 @@ def test_what_is_no_text_is_refused_as_an_argument(endpoints: Any) -> None:
             async with aio.connect(endpoints):
                 pass
 
-    asyncio.run(main())
+    run_steadily(main())
 
 
 def test_certificates_that_are_not_there_are_a_wrong_argument(tmp_path: Path) -> None:
@@ -254,7 +256,7 @@ def test_certificates_that_are_not_there_are_a_wrong_argument(tmp_path: Path) ->
             async with aio.connect("127.0.0.1:7400", tls=TlsFiles(tmp_path / "missing")):
                 pass
 
-    asyncio.run(main())
+    run_steadily(main())
 
 
 @pytest.mark.parametrize(
@@ -263,9 +265,10 @@ def test_certificates_that_are_not_there_are_a_wrong_argument(tmp_path: Path) ->
         (None, "InvalidArgument: timeout must be a number of seconds, not NoneType"),
         (math.nan, "InvalidArgument: timeout must be a number of seconds, not NaN"),
         (0, "Unavailable: timeout of 0 s leaves no time"),
-        (
-            0.3,
-            "Unavailable: no node is reachable: 127.0.0.1:1: cannot be reached: Connection refused",
+        pytest.param(
+            1,
+            f"Unavailable: no node is reachable: {DEAD}: cannot be reached: Connection refused",
+            id="valid",
         ),
     ],
 )
@@ -277,7 +280,7 @@ def test_a_timeout_that_is_none_is_not_blamed_on_the_nodes(
         shardkv.connect(DEAD, timeout=timeout)
     assert f"{type(refused.value).__name__}: {refused.value}".startswith(said)
 
-    if timeout != 0.3:
+    if timeout != 1:
         with pytest.raises(type(refused.value)):
             shardkv.open(tmp_path / "store", timeout=timeout)
         assert not (tmp_path / "store").exists()
@@ -290,7 +293,7 @@ def test_one_that_never_answers_costs_its_time_and_no_more() -> None:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         begun = time.monotonic()
         with pytest.raises(Unavailable) as refused:
-            asyncio.run(find_cluster([address, DEAD], timeout=0.5))
+            run_steadily(find_cluster([address, DEAD], timeout=0.5))
 
     assert time.monotonic() - begun < 5
     assert address in str(refused.value)

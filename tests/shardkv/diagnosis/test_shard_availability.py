@@ -1,10 +1,9 @@
 """Tests that a group's health depends on serving its shards, not just on having a leader."""
 
-import asyncio
-
 import pytest
 
 from labrpc.inproc import InprocTransport
+from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId, GroupUuid
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig
@@ -97,4 +96,4 @@ def test_a_leader_must_answer_a_read(reply: Reply, told: list[str]) -> None:
         finally:
             await transport.close()
 
-    assert asyncio.run(scenario()) == told
+    assert run(scenario()) == told

@@ -27,6 +27,7 @@ from shardkv.limits import SHARDS_MAX
 from shardkv.node import embedded
 from shardkv.node.assembly import GroupServices
 from shardkv.protocol.command_codec import NEWEST_FORMAT
+from tests.support.descriptors import open_descriptors
 
 
 def test_what_was_written_is_there_after_closing(tmp_path: Path) -> None:
@@ -68,10 +69,7 @@ def test_a_store_that_was_closed_keeps_no_file_open(tmp_path: Path) -> None:
     """Each one kept two: after some 500, as in the tests of a program, no more could be opened."""
 
     def opened() -> list[str]:
-        files = [
-            os.readlink(entry) for entry in Path("/proc/self/fd").iterdir() if entry.is_symlink()
-        ]
-        return [file for file in files if file.startswith(str(tmp_path))]
+        return [file for _, file in open_descriptors() if file.startswith(str(tmp_path))]
 
     with shardkv.open(tmp_path / "store") as kv:
         kv.put("a", "1")

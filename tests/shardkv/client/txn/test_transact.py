@@ -11,6 +11,7 @@ import pytest
 import shardkv
 from shardkv import Row, aio
 from shardkv.client.blocking import transact
+from shardkv.client.txn.optimistic import next_turn
 
 T = TypeVar("T")
 
@@ -148,10 +149,21 @@ def test_who_loses_each_time_is_told_so_in_time(kv: shardkv.Store) -> None:
         kv.put("busy", "x")
         t["busy"] = seen or ""
 
-    with pytest.raises(
-        shardkv.Unavailable, match=r"conflicted with other writes: nothing was done"
-    ):
-        kv.transact(late, timeout=0.3)
+    def take_40_seconds_per_attempt(work: Any, *arguments: Any, **named: Any) -> Any:
+        """A real deadline could pass during a read or a commit, which fail with other errors."""
+        if work is next_turn:
+            arguments[-1]._deadline -= 40
+        return ask(work, *arguments, **named)
+
+    ask = kv._ask
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(shardkv.Store, "_ask", staticmethod(take_40_seconds_per_attempt))
+        with pytest.raises(
+            shardkv.Unavailable,
+            match="after 3 attempts that conflicted with other writes: nothing was done",
+        ):
+            kv.transact(late, timeout=119)
+    assert kv.get("busy") == b"x"
 
 
 def test_a_transaction_is_used_by_its_own_function_alone(kv: shardkv.Store) -> None:
