@@ -21,7 +21,7 @@ from shardkv.redis import segment_gc
 from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of
 from shardkv.redis.data.rows import ReadRow, is_loaded
-from shardkv.redis.data.segments import is_segment_key, parse_segment_key
+from shardkv.redis.data.segments import is_immutable, is_segment_key, parse_segment_key
 from shardkv.redis.segment_staging import stage, staged_homes
 from shardkv.redis.value_cache import ValueCache
 from shardkv.transactions import Version, Written
@@ -176,7 +176,7 @@ def defer_deletes(writes: Sequence[Written]) -> tuple[Sequence[Written], list[by
     A home is always deleted by the commit, because that is what starts the garbage collector.
     """
     deleted = [_name(write.key) for write in writes if isinstance(write, Delete)]
-    dropped = [n for n in deleted if (found := parse_segment_key(n)) and found[1] is not None]
+    dropped = list(filter(is_immutable, deleted))
     later = dropped[DROPPED_MAX:]
     if not later:
         return writes, later

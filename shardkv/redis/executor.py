@@ -43,7 +43,7 @@ from shardkv.redis.data.rows import (
     is_loaded,
     store_key,
 )
-from shardkv.redis.data.segments import is_segment_key
+from shardkv.redis.data.segments import is_immutable
 from shardkv.redis.data.values import is_segmented
 from shardkv.redis.evaluation import execute_calls, keys_to_read
 from shardkv.redis.locked_reads import holds, read_locked
@@ -395,4 +395,4 @@ def _was_created(watched: Mapping[bytes, int], seen: Mapping[bytes, ReadRow]) ->
 
 def _segments_in(seen: Mapping[bytes, ReadRow]) -> dict[bytes, ReadRow]:
     """Return the rows that stay valid after a conflict, because segments never change."""
-    return {name: row for name, row in seen.items() if row.data and is_segment_key(name)}
+    return {name: row for name, row in seen.items() if row.data and is_immutable(name)}

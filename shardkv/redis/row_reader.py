@@ -13,7 +13,7 @@ from shardkv.limits import MIB
 from shardkv.redis.data.pubsub_messages import MESSAGES, channel_of
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import A_FILE, LISTINGS, ReadRow
-from shardkv.redis.data.segments import is_segment_key
+from shardkv.redis.data.segments import is_immutable
 from shardkv.redis.data.values import Segment
 from shardkv.redis.transaction import extra_seconds
 from shardkv.redis.value_cache import ValueCache
@@ -92,7 +92,7 @@ class RowReader:
         if len(names) == 1:  # This needs no task.
             return [await self._row(names[0], seen.get(names[0]), trials, False)]
         # Reads of the same kind share a request, so a head and its segments all use a plain read.
-        is_mixed = len(set(map(is_segment_key, names))) > 1
+        is_mixed = len(set(map(is_immutable, names))) > 1
         reads = [self._row(name, seen.get(name), trials, is_mixed) for name in names]
         return await asyncio.gather(*reads, return_exceptions=True)
 
@@ -109,7 +109,7 @@ class RowReader:
             return ReadRow(b"%d" % await self.count_subscribers(channel_of(name)), None, None)
         if name.startswith(LISTINGS):
             return await self.list_keys(name)
-        if is_segment_key(name):
+        if is_immutable(name):
             return self._cache.segment(name) or await self._segment(name, trials, is_plain)
         if known is None or known.value is None:
             entry = self._cache.take(name)

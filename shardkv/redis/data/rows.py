@@ -22,7 +22,7 @@ from shardkv.redis.data.pubsub_messages import MESSAGE_SECONDS, prefix_of, store
 from shardkv.redis.data.read_ahead import leaves_ahead
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.segment_writes import SegmentWrites
-from shardkv.redis.data.segments import is_segment_key, parse_segment_key, segment_key
+from shardkv.redis.data.segments import homes_of, is_segment_key, parse_segment_key, segment_key
 from shardkv.redis.data.structures import CHANGED, Value
 from shardkv.redis.data.tree import Node
 from shardkv.redis.data.values import (
@@ -403,11 +403,10 @@ class Rows:
         expected = {n: row.version for n, row in self._seen.items() if not is_segment_key(n)}
         expected.update(watched)
         writes: list[Written] = []
+        owned, foreign_homes = self._changed_collections()
         for name in self._changed:
             kept, version = self._kept[name], expected.get(name)
             seen = self._seen.get(name, UNREAD)
-            if name not in self._segmented and is_segmented(seen.data):
-                self._value(name, seen)  # It was overwritten without being decoded.
             if kept is None:
                 if version != 0:
                     writes.append(Delete(name, version))
@@ -418,16 +417,40 @@ class Rows:
                 ttl = None if kept.ends is None else max(kept.ends - self.now, TTL_SECONDS_MIN)
             change = (name, seen.data, kept.value, version, ttl)
             if isinstance(kept.value, Value):
+                if kept.value.home in foreign_homes:
+                    raise SegmentMissing
                 write = None if kept.value.home else inline_write(*change)
                 writes.append(write or segments.store(*change))
             else:
                 writes.append(string_write(*change))
             expected.pop(name, None)
-        segments.discard([v for name, v in self._segmented.items() if name in self._changed])
+        segments.discard(owned)
         checks = [
             Version(name, version) for name, version in expected.items() if version is not None
         ]
         return checks, writes + segments.writes + self._published
+
+    def _changed_collections(self) -> tuple[list[Value], set[bytes]]:
+        """Return the changed collections that own their segments, and the other ones' homes.
+
+        A user could store a head that names another key's home, and wait for a user with more
+        permissions to modify or delete it. A home under another name is therefore trusted only if
+        it points back to the head, as it does after a rename.
+
+        Raises:
+            RowNotLoaded: Such a home has not been read.
+        """
+        changed: dict[bytes, Value] = {}
+        for name in self._changed:
+            seen = self._seen.get(name, UNREAD)
+            if name not in self._segmented and is_segmented(seen.data):
+                self._value(name, seen)  # It was overwritten without being decoded.
+            if name in self._segmented:
+                changed[name] = self._segmented[name]
+        moved = {n: v.home for n, v in changed.items() if not v.home.startswith(homes_of(n))}
+        self.require(moved.values())
+        foreign = {name: home for name, home in moved.items() if self._seen[home].data != name}
+        return [v for name, v in changed.items() if name not in foreign], set(foreign.values())
 
     @property
     def read(self) -> dict[bytes, ReadRow]:

@@ -30,7 +30,7 @@ MARK: Final = b"\xc1redis1"
 """Prefix of non-string values. Neither UTF-8 text nor MessagePack data starts with 0xc1."""
 HEIGHT_MAX: Final = 32
 NAME_BYTES_MAX: Final = KEY_BYTES_MAX - len("{}/list//") - 16 - 19
-"""A segment's key has room for this much of the name. The home's value has the whole name."""
+"""A segment's key contains at most this much of the name. The home's value has the whole name."""
 DECODE_ERRORS: Final = (ValueError, TypeError, LookupError, OverflowError, msgpack.UnpackException)
 """What decoding raises for bytes that another program wrote."""
 _NAME: Final = re.compile(rb"(\{.*\}/list/[0-9a-f]{16})(?:/([0-9]{1,19}))?", re.DOTALL)
@@ -39,6 +39,11 @@ _NAME: Final = re.compile(rb"(\{.*\}/list/[0-9a-f]{16})(?:/([0-9]{1,19}))?", re.
 def is_segment_key(name: bytes) -> bool:
     """Return whether this is the key of a segment or a home."""
     return name[:1] == b"{" and _NAME.fullmatch(name) is not None
+
+
+def is_immutable(name: bytes) -> bool:
+    """Return whether this is the key of a segment, which unlike a home is written only once."""
+    return (parsed := parse_segment_key(name)) is not None and parsed[1] is not None
 
 
 def parse_segment_key(name: bytes) -> tuple[bytes, int | None] | None:

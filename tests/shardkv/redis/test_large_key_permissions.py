@@ -165,6 +165,34 @@ def test_a_head_that_names_an_ordinary_key_as_its_home_is_corrupt() -> None:
     play(story)
 
 
+@pytest.mark.parametrize(
+    ("command", "reply"),
+    [
+        ("DEL web/k web/none", "1"),
+        ("SUNIONSTORE web/k web/none", "0"),
+        (f"SREM web/k {' '.join(MEMBERS[1:])}", "ERR this value was changed"),
+        ("RENAME web/k web/new", "OK"),
+    ],
+    ids=["delete", "overwrite", "modify", "rename"],
+)
+def test_a_head_that_names_the_home_of_another_collection_cannot_damage_it(
+    command: str, reply: str
+) -> None:
+    async def story(users: Users) -> None:
+        ops = await users.client(OPS)
+        await fill(ops, "set", "other/k")
+        value = decode_value(await users.ops.get("other/k"))
+        value.owner = b"web/k"
+        await users.ops.put("web/k", encode_head(value))
+
+        assert str(await ops.ask(command)).startswith(reply)
+        await users.ops.delete("web/k")
+        assert not await leaked(users.ops)
+        assert await members(ops, "set", "other/k") == MEMBERS
+
+    play(story)
+
+
 def test_a_collection_that_kept_its_segments_needs_permission_for_its_old_name(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
