@@ -322,7 +322,7 @@ def test_a_peer_that_comes_back_is_reached_within_two_seconds(go: Run) -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
         async with client() as me:
-            async with server(echo=echo) as peer:
+            async with server(address=closed_port(), echo=echo) as peer:
                 await me.call(peer.address, "echo", b"", timeout=SOON)
             down = loop.time()
             ends = []

@@ -134,7 +134,7 @@ def test_a_peer_that_comes_back_hears_frames_within_two_seconds(go: Run) -> None
         loop = asyncio.get_running_loop()
         got: list[bytes] = []
         async with client() as me:
-            async with server() as peer:
+            async with server(address=closed_port()) as peer:
                 peer.listen(got.append)
                 channel = me.channel(peer.address)
                 channel.send(b"first")

@@ -25,6 +25,7 @@ from tests.support.wire import (
     Fake,
     Wire,
     client,
+    closed_port,
     outcome,
     run,
     server,
@@ -382,7 +383,7 @@ def test_a_partner_that_ends_while_it_is_dialled_is_connected_to_directly_once_i
     """That its port was closed by then says nothing of the way there."""
 
     async def scenario() -> None:
-        peer = await stack.enter_async_context(server(echo=echo))
+        peer = await stack.enter_async_context(server(address=closed_port(), echo=echo))
         counted: Callable[..., Coroutine[Any, Any, DirectConnection]] = vars(dialer)["connect"]
 
         async def too_late(*values: Any) -> DirectConnection:
