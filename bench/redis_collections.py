@@ -24,7 +24,7 @@ import redis
 
 from bench.builds import BenchmarkError
 from bench.cluster import BASE_PORT, cluster
-from bench.measuring import cpu_seconds, memory_megabytes, save
+from bench.measuring import memory_megabytes, save
 from bench.peers.processes import running
 from bench.stores import HOST
 
@@ -120,9 +120,13 @@ class Collection:
 
 
 def cpu_of(pids: Sequence[int]) -> float:
-    """Return the CPU seconds of these processes and of their children."""
+    """Return the CPU seconds of these processes and of their children.
+
+    A batch takes only a few of the 10 ms ticks in /proc, so this reads the processes' CPU clocks.
+    """
     children = [Path(f"/proc/{pid}/task/{pid}/children").read_text().split() for pid in pids]
-    return sum(map(cpu_seconds, [*pids, *[int(child) for some in children for child in some]]))
+    every = [*pids, *[int(child) for some in children for child in some]]
+    return sum([time.clock_gettime(~pid << 3 | 2) for pid in every])  # See clock_getcpuclockid(3).
 
 
 def compare(
