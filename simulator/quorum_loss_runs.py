@@ -308,7 +308,7 @@ class QuorumLossRun:
             if cluster.uuids[gid] != before:
                 return
             self._not_for_ever(ends)
-        cluster.oracle.memory.announced = dict.fromkeys(one.shard for one in fates.anew)
+        cluster.oracle.memory.announced = dict.fromkeys(one.shard for one in fates.emptied)
         if fates.stands_at < fates.newest:
             self.observer.probe("survivor was configurations behind")
 

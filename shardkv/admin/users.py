@@ -80,7 +80,7 @@ ALL_KEYS: Final = UserPermissions(writes=(ALL,))
 def with_new_user(
     table: UserTable,
     name: str,
-    rights: UserPermissions = NO_PERMISSIONS,
+    permissions: UserPermissions = NO_PERMISSIONS,
     certificates: Iterable[str] = (),
 ) -> UserTable:
     """Return the table with a new user, who has no secret yet."""
@@ -89,7 +89,7 @@ def with_new_user(
             f"user {name} already exists; use `shardkv user set` to change its permissions"
         )
     return with_certificates(
-        with_permissions(table.with_user(User(name)), name, rights), name, certificates
+        with_permissions(table.with_user(User(name)), name, permissions), name, certificates
     )
 
 
@@ -102,9 +102,9 @@ def with_user_removed(table: UserTable, name: str) -> UserTable:
     return table.without_user(require_user(table, name).name)
 
 
-def with_permissions(table: UserTable, name: str, rights: UserPermissions) -> UserTable:
+def with_permissions(table: UserTable, name: str, permissions: UserPermissions) -> UserTable:
     """Return the table with a user's permissions replaced."""
-    reads, writes = (tuple(dict.fromkeys(some)) for some in (rights.reads, rights.writes))
+    reads, writes = (tuple(dict.fromkeys(some)) for some in (permissions.reads, permissions.writes))
     if (most := max(len(reads), len(writes))) > PREFIXES_MAX:
         raise InvalidArgument(
             f"a user is limited to {PREFIXES_MAX} read prefixes and {PREFIXES_MAX} write "
@@ -115,7 +115,7 @@ def with_permissions(table: UserTable, name: str, rights: UserPermissions) -> Us
     user = require_user(table, name)
     return table.with_user(
         user._replace(
-            operates=rights.operates, reads=reads, writes=writes, backs_up=rights.backs_up
+            operates=permissions.operates, reads=reads, writes=writes, backs_up=permissions.backs_up
         )
     )
 

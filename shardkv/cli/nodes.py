@@ -228,9 +228,9 @@ def auto(
             file=file,
             say=lambda line: click.echo(f"shardkv auto: {line}", err=True),
         )
-    founding = BootstrapOptions(groups=groups, replicas=replicas)
+    bootstrap = BootstrapOptions(groups=groups, replicas=replicas)
     with port_conflict_hint(BY_FLAGS):
-        return run(data.absolute(), flags=given, founding=founding, file=file, lifeline=lifeline)
+        return run(data.absolute(), flags=given, bootstrap=bootstrap, file=file, lifeline=lifeline)
 
 
 SHARDS_MAX = 1024

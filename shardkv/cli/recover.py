@@ -524,7 +524,7 @@ def _outlook_as_json(planned: RecoveryPreview) -> dict[str, Any]:
     return {
         "stands_at": fates.stands_at,
         "config": fates.newest,
-        "begin_anew": [_forgotten_as_json(one) for one in fates.anew],
+        "begin_anew": [_forgotten_as_json(one) for one in fates.emptied],
         "may_begin_anew": [
             {**_forgotten_as_json(one), "unheard": group} for one, group in fates.unsure
         ],

@@ -143,7 +143,7 @@ def server(
         return run(
             data_dir.absolute(),
             flags=flags,
-            founding=BootstrapOptions(groups=None, replicas=replicas),
+            bootstrap=BootstrapOptions(groups=None, replicas=replicas),
         )
 
 

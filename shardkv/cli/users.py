@@ -125,7 +125,7 @@ def operator_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def permission_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the permission options to a command, and pass them as `rights`."""
+    """Add the permission options to a command, and pass them as `permissions`."""
 
     @click.option(
         "--read",
@@ -182,7 +182,7 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
             raise usage_error("--cert: the name must not be empty")
         reads = _prefixes("--read", read, read_all, escaped)
         writes = _prefixes("--write", write, write_all, escaped)
-        command(*args, rights=UserPermissions(operate, reads, writes, backup), **kwargs)
+        command(*args, permissions=UserPermissions(operate, reads, writes, backup), **kwargs)
 
     return granting
 
@@ -252,7 +252,7 @@ def add(
     asks: bool,
     file: Path | None,
     lifetime: float | None,
-    rights: UserPermissions,
+    permissions: UserPermissions,
     certificates: Sequence[str],
 ) -> None:
     """Create a user that authenticates with a password, token or certificate.
@@ -270,7 +270,7 @@ def add(
     token, typed, expires = _new_token(name), None, _expiry(lifetime)
 
     def edit(table: UserTable) -> UserTable:
-        table = edits.with_new_user(table, name, rights, certificates)
+        table = edits.with_new_user(table, name, permissions, certificates)
         table = edits.with_token(table, token, expires) if file is not None else table
         return edits.with_password(table, name, typed)
 
@@ -306,25 +306,25 @@ def set_(
     name: str,
     no_rights: bool,
     no_cert: bool,
-    rights: UserPermissions,
+    permissions: UserPermissions,
     certificates: Sequence[str],
 ) -> None:
     """Replace a user's permissions. The change also applies to open connections.
 
     --cert likewise replaces the user's certificate names. Passwords and tokens do not change.
     """
-    if (no_rights and any(rights)) or (no_cert and certificates):
+    if (no_rights and any(permissions)) or (no_cert and certificates):
         raise usage_error(
             "--no-rights cannot be combined with permissions, nor --no-cert with --cert"
         )
-    if not (any(rights) or no_rights or certificates or no_cert):
+    if not (any(permissions) or no_rights or certificates or no_cert):
         raise usage_error(
             "nothing to set: specify --read, --write, --backup, --operate or --no-rights"
         )
 
     def edit(table: UserTable) -> UserTable:
-        if any(rights) or no_rights:
-            table = edits.with_permissions(table, name, rights)
+        if any(permissions) or no_rights:
+            table = edits.with_permissions(table, name, permissions)
         if certificates or no_cert:
             table = edits.with_certificates(table, name, certificates)
         return table
@@ -447,10 +447,10 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
     could have created a user until now, the command lists the operators and prompts for
     confirmation.
     """
-    rights = edits.ALL_KEYS if keep_keys else edits.NO_PERMISSIONS
+    permissions = edits.ALL_KEYS if keep_keys else edits.NO_PERMISSIONS
 
     def closed(table: UserTable) -> UserTable:
-        return edits.with_permissions(table, ANYBODY, rights)
+        return edits.with_permissions(table, ANYBODY, permissions)
 
     async def look() -> tuple[UserTable, list[tuple[str, ConnectedClient]]]:
         async with controller(request, SENDER) as (client, reached):

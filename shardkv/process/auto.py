@@ -103,7 +103,7 @@ def run(
     directory: Path,
     *,
     flags: Mapping[str, str],
-    founding: BootstrapOptions,
+    bootstrap: BootstrapOptions,
     file: Path | None = None,
     lifeline: int | None = None,
 ) -> int:
@@ -142,7 +142,7 @@ def run(
                 return 0
             restore_sigterm()  # Closing the event loop removed its signal handlers.
         leads = settings.config.client == settings.config.seeds[0]
-        beside = _Bootstrapper(settings.config, directory, founding).work if leads else None
+        beside = _Bootstrapper(settings.config, directory, bootstrap).work if leads else None
         return run_node(directory, flags=given, file=file, lifeline=lifeline, beside=beside)
     finally:
         os.close(lock)
@@ -455,8 +455,8 @@ async def _nothing() -> None:
 class _Bootstrapper:
     """The first seed's task, which creates the initial groups and configuration 1 if missing."""
 
-    def __init__(self, settings: NodeConfig, directory: Path, founding: BootstrapOptions) -> None:
-        self._settings, self._directory, self._founding = settings, directory, founding
+    def __init__(self, settings: NodeConfig, directory: Path, bootstrap: BootstrapOptions) -> None:
+        self._settings, self._directory, self._bootstrap = settings, directory, bootstrap
 
     async def work(self) -> None:
         """Retry until the cluster is bootstrapped and its replication factor is recorded."""
@@ -496,7 +496,7 @@ class _Bootstrapper:
                 if await record_initial_replication(
                     client,
                     Operator(transport, {}),
-                    asked=self._founding.replicas,
+                    asked=self._bootstrap.replicas,
                     founders=len(self._settings.seeds),
                     timeout=CONTROLLER_SECONDS,
                 ):
@@ -530,8 +530,8 @@ class _Bootstrapper:
             seen,
             answers=answers,
             drew=node_directory.generated_cluster_id(self._directory),
-            groups=self._founding.groups,
-            replicas=self._founding.replicas,
+            groups=self._bootstrap.groups,
+            replicas=self._bootstrap.replicas,
         )
         if isinstance(step, Wait | Conflict):
             return step.reason

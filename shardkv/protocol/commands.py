@@ -285,7 +285,7 @@ class DeleteRange(NamedTuple):
     """One step of a range delete in one shard (`statemachine/range_delete.py`).
 
     It deletes the first `keys_max` keys that start with `prefix` and satisfy `start <= key < end`.
-    An `end` of None is no bound. The other fields have the same meaning as in `Mutation`.
+    If `end` is None, the range has no upper bound. The other fields are as in `Mutation`.
     """
 
     shard: ShardId

@@ -44,7 +44,7 @@ class ShardOutcomes(NamedTuple):
     node: str
     stands_at: int  # the configuration at the end of the survivor's log
     newest: int  # the controller's newest configuration
-    anew: tuple[ForgottenShard, ...]  # shards that will restart empty
+    emptied: tuple[ForgottenShard, ...]  # shards that will restart empty
     unsure: tuple[tuple[ForgottenShard, GroupId], ...]
     """Shards that may restart empty, each with the unresponsive group that would know."""
 
@@ -61,18 +61,20 @@ def shard_outcomes(
     """
     records = _by_shard(survivor)
     known = {other: None if it is None else _by_shard(it) for other, it in others.items()}
-    anew: list[ForgottenShard] = []
+    emptied: list[ForgottenShard] = []
     unsure: list[tuple[ForgottenShard, GroupId]] = []
     nshards = len(history[0].shards) if history else max(records, default=-1) + 1
     for number in range(nshards):
         shard = ShardId(number)
         fate = _Walk(gid, shard, known).along(records.get(shard), history)
         if fate is not None and fate[1] is None:
-            anew.append(fate[0])
+            emptied.append(fate[0])
         elif fate is not None and fate[1] is not None:
             unsure.append((fate[0], fate[1]))
     newest = history[-1].number if history else survivor.config_number
-    return ShardOutcomes(survivor.node, survivor.config_number, newest, tuple(anew), tuple(unsure))
+    return ShardOutcomes(
+        survivor.node, survivor.config_number, newest, tuple(emptied), tuple(unsure)
+    )
 
 
 def _by_shard(stands: ShardStates) -> dict[int, ShardState]:
@@ -153,7 +155,7 @@ def describe_shard_outcomes(found: ShardOutcomes) -> list[str]:
             f"{found.node} is out of date: its log ends at configuration {found.stands_at}, "
             f"but the newest is {found.newest}"
         )
-    for (number, source), shards in _gathered(found.anew).items():
+    for (number, source), shards in _gathered(found.emptied).items():
         lines.append(
             f"WILL RESTART EMPTY: {shards}, received from group {source} in configuration "
             f"{number}. No survivor has those log entries, and group {source} has since "

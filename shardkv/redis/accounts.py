@@ -304,7 +304,7 @@ class Accounts:
             self._open[credential] = account
         self.anybody = self._open.get(tokens.NOBODY)
         for each in self._open.values():
-            each.runner.remembered.resize(CACHE_BYTES_MAX // len(self._open))
+            each.runner.cache.resize(CACHE_BYTES_MAX // len(self._open))
 
     async def _watch_session(self, account: Account) -> None:
         """Return when the account is revoked or idle, or the cluster is replaced."""

@@ -80,7 +80,7 @@ class CommandBatcher:
 
     def __init__(self, runner: CommandExecutor) -> None:
         self.runner = runner
-        self.remembered = runner.remembered
+        self.cache = runner.cache
         # The lanes of keys that have unfinished requests.
         self._lanes: dict[bytes, deque[Request]] = {}
         self._uses: Counter[bytes] = Counter()

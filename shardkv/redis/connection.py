@@ -582,7 +582,7 @@ class Connection(asyncio.Protocol):
             name = store_key(words[1], self.db)
             if name in self._keys_in_flight or user.runner.is_busy(name):
                 return False
-            begun = fast_path.begin_plain(user.kv, name, value, user.runner.remembered)
+            begun = fast_path.begin_plain(user.kv, name, value, user.runner.cache)
         except (ErrorReply, ShardKVError):  # Nothing was sent. Normal dispatch reports the error.
             return False
         if begun is None:
@@ -746,9 +746,7 @@ class Connection(asyncio.Protocol):
         runner = account.runner
         if runner.is_busy(name):  # Joining the key's next round costs nothing extra.
             return None
-        return fast_path.begin(
-            account.kv, call, self.gateway.clock, runner.remembered, account.counters
-        )
+        return fast_path.begin(account.kv, call, self.gateway.clock, runner.cache, account.counters)
 
     def _on_fast_path_done(
         self,

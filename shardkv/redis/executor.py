@@ -86,11 +86,11 @@ class CommandExecutor:
         self._scripts = scripts or Scripts()
         self.lookups = [0, 0]
         self._time = asyncio.get_running_loop().time
-        self.remembered = ValueCache()
+        self.cache = ValueCache()
         self.pace = ContentionBackoff(self._time)
         self.on_commit: Callable[[Sequence[bytes]], None] = lambda names: None
-        self.reader = RowReader(kv, clock, self.remembered)
-        self._committer = Committer(kv, clock, self.remembered, self.pace)
+        self.reader = RowReader(kv, clock, self.cache)
+        self._committer = Committer(kv, clock, self.cache, self.pace)
 
     async def run(
         self,
@@ -140,7 +140,7 @@ class CommandExecutor:
                 is_whole = watched is not None or ran.is_whole
                 if not writes and refusal is None and (not is_whole or holds(checks, snapshot)):
                     if rows is not None:
-                        self.remembered.keep_all(rows.read, rows.now)
+                        self.cache.keep_all(rows.read, rows.now)
                     self._count_lookups(calls, seen)
                     return answers
                 begun = self._time()
@@ -233,7 +233,7 @@ class CommandExecutor:
             since: When the work began that a competing gateway would have to repeat.
         """
         if rows is not None:
-            self.remembered.keep_all(rows.left(writes, versions), rows.now)
+            self.cache.keep_all(rows.left(writes, versions), rows.now)
         self._committer.collect_segments(writes, dropped)
         names = contended_keys((), writes)
         self.pace.won(names, since)
@@ -327,7 +327,7 @@ class CommandExecutor:
     ) -> tuple[RunResult, ErrorReply | None]:
         """Run commands that include no script on these rows. See `_run_scripts` for the result."""
         nonce = self._kv.rng.getrandbits(64)
-        rows = Rows(seen, self._clock(), self.remembered.segment, nonce=nonce, seed=seed)
+        rows = Rows(seen, self._clock(), self.cache.segment, nonce=nonce, seed=seed)
         try:
             return rows.ran(execute_calls(calls, rows), watched or {}), None
         except SegmentMissing as refusal:
@@ -360,12 +360,12 @@ class CommandExecutor:
         found: dict[bytes, ReadRow] = {}
         now = self._clock()
         for name in names:
-            known = self.remembered.look(name)
+            known = self.cache.look(name)
             if known is None:
                 continue
             is_fresh = 0 <= now - known.read_at < FRESH_SECONDS
             if is_fresh if writes else is_segmented(known.row.data):
-                self.remembered.take(name)
+                self.cache.take(name)
                 found[name] = known.row
         return found
 

@@ -45,7 +45,7 @@ class PendingCall(NamedTuple):
 
 
 def begin(
-    kv: Clerk, call: Call, clock: Callable[[], float], remembered: ValueCache, counters: Counters
+    kv: Clerk, call: Call, clock: Callable[[], float], cache: ValueCache, counters: Counters
 ) -> PendingCall | None:
     """Start a command, or return None if it has no fast path.
 
@@ -56,8 +56,8 @@ def begin(
     if len(keys) != 1 or not call.command.first:
         return None
     name = store_key(keys[0], call.db)
-    known = remembered.look(name)
-    if name in remembered.large and call.name not in TTL_COMMANDS:
+    known = cache.look(name)
+    if name in cache.large and call.name not in TTL_COMMANDS:
         return None  # Only the slow path reads segments and cleans them up.
     if call.command.flags == "readonly":
         if call.name in TTL_COMMANDS:
@@ -69,11 +69,11 @@ def begin(
         if known is not None:
             return PendingCall(
                 kv.asked_life(name),
-                lambda life: _reply_from_cache(call, name, life, clock, remembered),
+                lambda life: _reply_from_cache(call, name, life, clock, cache),
             )
         return PendingCall(
             kv.asked(name),
-            lambda row: _reply_from_read(call, name, row.value, row, clock, remembered),
+            lambda row: _reply_from_read(call, name, row.value, row, clock, cache),
         )
     if call.name == "set" and len(call.args) == 2:
         begun: PendingCall | None = PendingCall(
@@ -83,18 +83,18 @@ def begin(
         begun = _begin_write(kv, call, name, clock, counters)
     if begun is not None:
         # Invalidate the cache, because a TTL change does not change the version.
-        remembered.take(name)
+        cache.take(name)
     return begun
 
 
 def begin_plain(
-    kv: Clerk, name: bytes, value: bytes | None, remembered: ValueCache
+    kv: Clerk, name: bytes, value: bytes | None, cache: ValueCache
 ) -> PendingCall | None:
     """Start a `GET`, or a `SET` without options if `value` is given.
 
     This is a cheaper special case of `begin`. It returns None if the caller must use `begin`.
     """
-    if remembered.look(name) is not None or name in remembered.large:
+    if cache.look(name) is not None or name in cache.large:
         return None
     if value is None:
         return PendingCall(kv.asked(name), _text)
@@ -117,39 +117,39 @@ def _reply_from_read(
     data: bytes | None,
     row: Any,
     clock: Callable[[], float],
-    remembered: ValueCache | None = None,
+    cache: ValueCache | None = None,
 ) -> Reply:
     """Return the command's reply for a row that was just read."""
     now = clock()
     seen = (
         A_FILE if is_head(data) else ReadRow(data, row.version, expiry_from_ttl(row.left_ms, now))
     )
-    return _run_on_row(call, name, seen, now, remembered)
+    return _run_on_row(call, name, seen, now, cache)
 
 
 def _reply_from_cache(
-    call: Call, name: bytes, life: TtlResult, clock: Callable[[], float], remembered: ValueCache
+    call: Call, name: bytes, life: TtlResult, clock: Callable[[], float], cache: ValueCache
 ) -> Reply:
     """Return the command's reply for a cached row, if its version is still current."""
-    known = remembered.look(name)
+    known = cache.look(name)
     if known is None or known.row.version != life.version:
         raise NeedsSlowPath
     now = clock()
     row = known.row._replace(ends=expiry_from_ttl(life.left_ms, now))
-    return _run_on_row(call, name, row, now, remembered)
+    return _run_on_row(call, name, row, now, cache)
 
 
 def _run_on_row(
-    call: Call, name: bytes, seen: ReadRow, now: float, remembered: ValueCache | None
+    call: Call, name: bytes, seen: ReadRow, now: float, cache: ValueCache | None
 ) -> Reply:
-    if remembered is not None:
-        remembered.large.note(name, seen.data)
-    rows = Rows({name: seen}, now, remembered.segment if remembered else lambda name: None)
+    if cache is not None:
+        cache.large.note(name, seen.data)
+    rows = Rows({name: seen}, now, cache.segment if cache else lambda name: None)
     (answer,) = execute_calls((call,), rows) or (None,)
     if rows.missing or rows.is_whole:
         raise NeedsSlowPath
-    if remembered is not None:
-        remembered.keep_all(rows.read, now)
+    if cache is not None:
+        cache.keep_all(rows.read, now)
     return answer
 
 

@@ -219,7 +219,7 @@ class TransactionTable:
     # Prepared parts
 
     def admits(self, id_: TransactionId, is_piece: bool) -> bool:
-        """Return whether the shard has room for a part. Only pieces may share an ID."""
+        """Return whether the shard can hold another part. Only pieces may share an ID."""
         if id_ in self.parts and not (is_piece and id_ in self.pieces):
             return False
         return len(self._part_slots.taken) < PARTS_MAX

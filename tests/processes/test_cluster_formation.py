@@ -318,7 +318,7 @@ async def made(self):
 auto._UninitializedNode._work, auto.run_node = made, lambda *_, **__: 9
 flags = {"node": "n1", "client": sys.argv[2], "seeds": sys.argv[2]}
 options = auto.BootstrapOptions(groups=1, replicas=1)
-sys.exit(auto.run(Path(sys.argv[1]), flags=flags, founding=options))
+sys.exit(auto.run(Path(sys.argv[1]), flags=flags, bootstrap=options))
 """
 
 

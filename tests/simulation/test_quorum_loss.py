@@ -93,7 +93,7 @@ def test_a_plan_that_forgets_what_begins_anew_breaks_c8(monkeypatch: pytest.Monk
 
     async def broken(self: Recoverer, *asked: Any) -> ShardOutcomes | None:
         fates = await forgotten(self, *asked)
-        return None if fates is None else fates._replace(anew=())
+        return None if fates is None else fates._replace(emptied=())
 
     monkeypatch.setattr(Recoverer, "forgotten", broken)
 

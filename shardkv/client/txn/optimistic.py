@@ -130,7 +130,7 @@ class RetryPolicy:
     def uncounted(self) -> Iterator[None]:
         """Move the deadline by the duration of a block that has its own limit and succeeds.
 
-        This applies only to the first attempt, so that conflicts cannot go on forever.
+        This applies only to the first attempt, so that conflicts cannot extend it forever.
         """
         started = self._clock()
         yield

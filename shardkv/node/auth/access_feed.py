@@ -79,7 +79,7 @@ class AccessFeed:
         users = None if self._access is None else access_file.users_of(self._access)
         new = (directory / node_directory.NEW_FILE).exists()
         self.keeper = Authenticator(
-            users, self._ask, founding=new and not born_protected, wall_clock=wall_clock
+            users, self._ask, bootstrapping=new and not born_protected, wall_clock=wall_clock
         )
         self._born_protected = born_protected
         self.is_refused = False

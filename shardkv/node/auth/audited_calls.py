@@ -224,7 +224,9 @@ def _rights(user: User) -> str:
     def keys(right: str, prefixes: tuple[bytes, ...]) -> list[str]:
         return [f"{right} {quoted(prefix) if prefix else 'all'}" for prefix in prefixes]
 
-    rights = ["operate"] if user.operates else keys("write", user.writes) + keys("read", user.reads)
-    rights += ["backup"] if user.backs_up else []
+    permissions = (
+        ["operate"] if user.operates else keys("write", user.writes) + keys("read", user.reads)
+    )
+    permissions += ["backup"] if user.backs_up else []
     names = [f"certificate {name}" for name in user.certificates]
-    return ", ".join((rights or ["no permissions"]) + names)
+    return ", ".join((permissions or ["no permissions"]) + names)

@@ -60,7 +60,7 @@ class Authenticator:
         users: The last known user table, or None if the node has not received one.
         ask: Fetches the latest table from the controller and passes it to `replace`. It returns
             normally if the controller is unavailable.
-        founding: See `is_bootstrapping`.
+        bootstrapping: See `is_bootstrapping`.
         wall_clock: Returns seconds since the epoch. Tokens expire by this clock.
     """
 
@@ -69,7 +69,7 @@ class Authenticator:
         users: UserIndex | None,
         ask: Callable[[], Awaitable[None]],
         *,
-        founding: bool = False,
+        bootstrapping: bool = False,
         wall_clock: Callable[[], float] = no_clock,
     ) -> None:
         self.current = users
@@ -78,7 +78,7 @@ class Authenticator:
         self.last_used: dict[bytes, int] = {}
         """When each token was last accepted, by token ID (`token_monitor.py`)."""
         self._ask = ask
-        self._founding = founding
+        self._bootstrapping = bootstrapping
         self._is_due = False  # the bootstrap just ended, and the table is being fetched
         self.audit = AuditLog()
         """The audit log. Until the node sets its own, rejections are only counted."""
@@ -103,7 +103,7 @@ class Authenticator:
 
         The process that bootstraps the cluster needs no credentials during this time.
         """
-        return self._founding and self.current is None
+        return self._bootstrapping and self.current is None
 
     @property
     def has_users(self) -> bool:
@@ -116,8 +116,8 @@ class Authenticator:
 
     def end_bootstrap(self) -> None:
         """Leave the bootstrap state, because a configuration now exists."""
-        was_founding, self._founding = self.is_bootstrapping, False
-        if was_founding:
+        was_bootstrapping, self._bootstrapping = self.is_bootstrapping, False
+        if was_bootstrapping:
             self._is_due = True
             self._tell()
 

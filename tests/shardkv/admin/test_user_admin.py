@@ -78,13 +78,13 @@ def test_no_table_reaches_the_controller_beside_an_older_node_or_without_an_oper
 
         with pytest.raises(InvalidArgument, match="no user who can operate"):
             await ops.change(
-                partial(users.with_permissions, name=ANYBODY, rights=users.NO_PERMISSIONS)
+                partial(users.with_permissions, name=ANYBODY, permissions=users.NO_PERMISSIONS)
             )
         cluster.says["n3"] = OLDER
         with pytest.raises(InvalidArgument, match="n3 runs an older version; upgrade it first"):
             await ops.change(partial(users.with_new_user, name="web"))
         await ops.change(
-            partial(users.with_permissions, name=ANYBODY, rights=users.ALL_PERMISSIONS)
+            partial(users.with_permissions, name=ANYBODY, permissions=users.ALL_PERMISSIONS)
         )
 
         assert (await ops.users()).version == 0
@@ -165,14 +165,16 @@ def test_a_token_is_exchanged_in_two_steps_and_the_password_stays() -> None:
         (partial(users.with_user_removed, name="nobody"), "user 'nobody' does not exist"),
         (partial(users.with_password, name=WRITER.name, password="short"), "12 to 1024"),
         (
-            partial(users.with_new_user, name="a", rights=UserPermissions(reads=(b"x" * 257,))),
+            partial(
+                users.with_new_user, name="a", permissions=UserPermissions(reads=(b"x" * 257,))
+            ),
             "256 bytes",
         ),
         (
             partial(
                 users.with_new_user,
                 name="a",
-                rights=UserPermissions(writes=tuple(map(bytes, range(1, 18)))),
+                permissions=UserPermissions(writes=tuple(map(bytes, range(1, 18)))),
             ),
             "limited to 16 read prefixes",
         ),

@@ -318,10 +318,10 @@ def test_a_node_that_has_heard_of_no_users_lets_nobody_in(tmp_path: Path) -> Non
 
     async def story(world: World) -> None:
         front = world.fronts[0]
-        for founding, statuses in ((True, [200, 200, 503]), (False, [503, 200, 503])):
-            front.logins.keeper = Authenticator(None, silent, founding=founding)
+        for bootstrapping, statuses in ((True, [200, 200, 503]), (False, [503, 200, 503])):
+            front.logins.keeper = Authenticator(None, silent, bootstrapping=bootstrapping)
             asked = [await world.http.get(path) for path in ("/status", "/readyz", "/kv/a")]
-            assert [answer.status for answer in asked] == statuses, founding
+            assert [answer.status for answer in asked] == statuses, bootstrapping
 
     with_world(tmp_path, story)
 

@@ -73,7 +73,7 @@ def test_a_gateway_remembers_a_large_key_whose_value_it_has_not_cached(command: 
             await one.ask("DEL k")
             await fill(one, "set", "k")
             await other.ask(use)
-            world.account(1).runner.remembered.resize(0)
+            world.account(1).runner.cache.resize(0)
             await other.ask(command)
             assert not await leaked(world.kv), use
 

@@ -315,7 +315,7 @@ async def test_a_reader_whose_segments_are_dropped_meanwhile_reads_again(world: 
 
     taking = asyncio.ensure_future(take())
     while not taking.done():
-        world.account(1).runner.remembered.resize(0)
+        world.account(1).runner.cache.resize(0)
         found = await reads.ask("LRANGE q 0 -1")
         assert found == ITEMS[-len(found) :]
     await taking

@@ -57,7 +57,7 @@ def test_who_comes_just_after_the_founding_waits_for_the_table() -> None:
     async def ask() -> None:
         keeper.replace(UserIndex(0, OPEN))
 
-    keeper = Authenticator(None, ask, founding=True)
+    keeper = Authenticator(None, ask, bootstrapping=True)
     keeper.end_bootstrap()
 
     assert run(keeper.who(None)).operates
