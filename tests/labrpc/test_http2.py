@@ -21,6 +21,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import BODY_BYTES_MAX
 from labrpc.transport import Address
 from tests.support.certs import Authority
+from tests.support.steady_loop import run_steadily
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, Wire, client, echo, run, server, until
 
 pytestmark = pytest.mark.retryable
@@ -200,7 +201,7 @@ def test_a_host_whose_addresses_all_refuse_is_reported_briefly(
         address = Address(f"node.test:{closed.getsockname()[1]}")
 
         with pytest.raises(Unreachable, match=r"cannot be reached: Connection refused$"):
-            asyncio.run(cluster_at(address, timeout=SOON))
+            run_steadily(cluster_at(address, timeout=SOON))
 
 
 def test_a_hanging_name_lookup_does_not_delay_the_end_of_the_loop(

@@ -12,6 +12,7 @@ from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from tests.support import certs, wire
+from tests.support.steady_loop import run_steadily
 
 pytestmark = pytest.mark.retryable
 
@@ -144,4 +145,4 @@ def test_two_probes_in_a_row_must_be_rejected(rejected: int, is_down: bool) -> N
 
 
 def test_a_unix_socket_that_is_gone_is_down(tmp_path: Path) -> None:
-    assert asyncio.run(liveness.is_down(Address(f"unix:{tmp_path}/gone"), lambda: False))
+    assert run_steadily(liveness.is_down(Address(f"unix:{tmp_path}/gone"), lambda: False))
