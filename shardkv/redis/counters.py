@@ -5,9 +5,9 @@ that the key holds the exact text of the integer that the gateway expects. The g
 integer from a read or from its own earlier additions, so concurrent additions expect consecutive
 sums and need not wait for each other.
 
-Gateways that increment one counter at the same time would keep failing each other's checks. After
-repeated failures, a gateway therefore sends additions without a check for a while. It still reads
-and validates the value first, unless an earlier addition is in flight.
+Checks keep failing if several gateways increment one counter at the same time, or if additions are
+often reordered. After repeated failures, a gateway therefore sends additions without a check for a
+while. It still reads and validates the value first, unless an earlier addition is in flight.
 """
 
 import asyncio
@@ -40,6 +40,10 @@ class _Expectation:
     """The value after the additions in flight, or None if the key is not known to exist."""
     is_reliable: bool = False
     """Whether the last read confirmed the expectation, so that the next addition needs no read."""
+    is_refuted: bool = False
+    """Whether a check has failed since the last read."""
+    generation: int = 0
+    """Incremented by each read that sets `value`, so that older reads and failures are ignored."""
     contended_until: float = -math.inf
 
 
@@ -60,17 +64,17 @@ class Counters:
             NotANumber: Redis would not accept the value, or the sum overflows.
         """
         trials, expected = self._kv.trials(None), self._expectation(name)
-        for attempt in range(ATTEMPTS):
+        for _ in range(ATTEMPTS):
             if self._time() < expected.contended_until:
                 break
-            if attempt or not (expected.is_reliable or name in self._adding):
-                found = await self._read(name, trials.left)
-                if name not in self._adding:
-                    expected.is_reliable, expected.value = expected.value in (None, found), found
+            if expected.is_refuted or not (expected.is_reliable or name in self._adding):
+                await self._refresh(name, expected, trials.left)
             before, expected.value = expected.value, (expected.value or 0) + number
             check = Version(name, 0) if before is None else Value(name, b"%d" % before)
+            generation = expected.generation
             with suppress(CheckFailed):
                 return await self._send(name, number, [check], trials.left)
+            expected.is_refuted |= generation == expected.generation
         else:
             expected.contended_until = self._time() + CONTENDED_SECONDS
         expected.is_reliable = False
@@ -84,6 +88,15 @@ class Counters:
         if len(self._known) > KNOWN_MAX:
             self._known.popitem(last=False)
         return expected
+
+    async def _refresh(self, name: bytes, expected: _Expectation, seconds: float) -> None:
+        """Set the expectation from a read, unless a concurrent read has finished first."""
+        generation = expected.generation
+        found = await self._read(name, seconds)
+        if generation == expected.generation:
+            expected.is_reliable, expected.value = expected.value in (None, found), found
+            expected.is_refuted = False
+            expected.generation += 1
 
     async def _read(self, name: bytes, seconds: float) -> int | None:
         row = await self._kv.get_row(name, timeout=seconds)

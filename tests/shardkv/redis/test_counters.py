@@ -60,3 +60,31 @@ def test_gateways_that_share_a_counter_stop_conflicting() -> None:
         assert len(sent) < 300
 
     played(tell, gateways=4)
+
+
+@pytest.mark.slow
+def test_one_set_among_many_increments_does_not_suspend_the_check() -> None:
+    async def tell(world: World) -> None:
+        kv, unchecked = world.account().kv, []
+        txn, in_order = kv.txn, asyncio.Lock()
+
+        async def counted(checks: Any, writes: Any, **options: Any) -> Any:
+            if not checks:
+                unchecked.append(writes)
+            async with in_order:  # The simulated network reorders requests, which fails checks too.
+                return await txn(checks, writes, **options)
+
+        async def increment(number: int) -> None:
+            client = world.client()
+            await asyncio.sleep(number * 0.0007)
+            for step in range(20):
+                if (number, step) == (0, 5):
+                    await client.ask("SET n 5")
+                assert isinstance(await client.ask("INCR n"), int)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(kv, "txn", counted)
+            await asyncio.gather(*map(increment, range(20)))
+        assert not unchecked
+
+    played(tell, gateways=1)
