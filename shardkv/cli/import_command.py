@@ -6,7 +6,7 @@ import shlex
 import stat
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -35,7 +35,7 @@ from shardkv.interchange.native import (
     starts_with_header,
     ttl_of,
 )
-from shardkv.interchange.redis_segments import home_of_row
+from shardkv.interchange.redis_segments import CollectionSurvey
 from shardkv.interchange.rows import ImportOptions, MalformedFile, UnknownFormat
 from shardkv.interchange.source import Source, rereadable
 from shardkv.interchange.writers import WRITERS
@@ -192,22 +192,22 @@ async def _import_export(
     from shardkv.cli.failures import refused
 
     try:
-        total, homes = await asyncio.to_thread(_survey, file)
+        total, survey = await asyncio.to_thread(_survey, file)
     except BadExport as error:
         raise refused(f"{shown(str(source))}: {error}; nothing was written") from None
     async with request.store(writes=True) as store:
         with progress(total) as advance:
-            return await put_rows(store, read_export(file), prefix, advance, store.files, homes)
+            return await put_rows(store, read_export(file), prefix, advance, store.files, survey)
 
 
-def _survey(file: BinaryIO) -> tuple[int, set[bytes]]:
-    """Check a whole export, and return its number of keys and the homes of its collections."""
-    total, homes = 0, set()
+def _survey(file: BinaryIO) -> tuple[int, CollectionSurvey]:
+    """Check a whole export, and return its number of keys and a survey of its collections."""
+    total, survey = 0, CollectionSurvey()
     for row in read_export(file):
         total += not getattr(row, "at", 0)
-        if not isinstance(row, FilePart) and (home := home_of_row(row[0], row[1])):
-            homes.add(home)
-    return total, homes
+        if not isinstance(row, FilePart):
+            survey.add(row[0], row[1])
+    return total, survey
 
 
 def _validated(source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions) -> Source:
@@ -254,17 +254,17 @@ async def put_rows(
     prefix: bytes = b"",
     advance: Callable[[int], None] = lambda _: None,
     files: "Files | None" = None,
-    homes: Collection[bytes] = (),
+    survey: CollectionSurvey | None = None,
 ) -> ImportProgress:
     """Write each row, limiting the number of rows and bytes in flight.
 
     Args:
         files: The destination for rows that are file parts.
-        homes: See `RowImporter`.
+        survey: The Redis collections among the rows, if there are any.
     """
     from shardkv.client.row_import import RowImporter
 
-    importer, tally = RowImporter(store, prefix, homes), ImportProgress()
+    importer, tally = RowImporter(store, prefix, survey or CollectionSurvey()), ImportProgress()
     room = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
     started = time.monotonic()
 

@@ -8,15 +8,7 @@ import errno
 import os
 import re
 import warnings
-from collections.abc import (
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Collection,
-    Iterable,
-    Iterator,
-    Sequence,
-)
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, TypeVar
@@ -25,7 +17,8 @@ from shardkv.client.row_import import RowImporter
 from shardkv.client.txn.ttl_client import NO_TTL
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.file_errors import IsAFile
-from shardkv.interchange import native, redis_segments
+from shardkv.interchange import native
+from shardkv.interchange.redis_segments import CollectionSurvey
 from shardkv.interchange.rows import (
     ExportResult,
     ImportOptions,
@@ -103,13 +96,9 @@ class Importer:
             self.size += sum(len(record.value) for record in batch)
             self._advance(len(batch))
 
-    async def write_export(self, file: BinaryIO, prefix: bytes, homes: Collection[bytes]) -> None:
-        """Write the rows and files of a validated export in the checksummed format.
-
-        Args:
-            homes: See `RowImporter`.
-        """
-        rows, importer = native.read_export(file), RowImporter(self._store, prefix, homes)
+    async def write_export(self, file: BinaryIO, prefix: bytes, survey: CollectionSurvey) -> None:
+        """Write the rows and files of a validated export in the checksummed format."""
+        rows, importer = native.read_export(file), RowImporter(self._store, prefix, survey)
         parts: list[native.FilePart] = []
 
         def until_next_file() -> Iterator[Record]:
@@ -311,23 +300,23 @@ async def import_file(
 
 def _validate(
     file: BinaryIO, name: str, prefix: bytes, options: ImportOptions, warn: Callable[[str], None]
-) -> Source | set[bytes]:
+) -> Source | CollectionSurvey:
     """Check a whole file, and return its rows.
 
-    For the checksummed format, return the homes of its Redis collections instead.
+    For the checksummed format, return a survey of its Redis collections instead.
     """
     if not native.starts_with_header(file, options):
         return Source(file, name, prefix, options, warn)
-    homes = set()
+    survey = CollectionSurvey()
     try:
         for row in native.read_export(file):
             if len(native.prefixed(prefix, row.key)) > KEY_BYTES_MAX:
                 raise MalformedFile(f"with the prefix, key {quoted(row.key)} is too long")
             if not isinstance(row, native.FilePart):
-                homes.add(redis_segments.home_of_row(row.key, row.value))
+                survey.add(row.key, row.value)
     except native.BadExport as error:
         raise MalformedFile(str(error)) from None
-    return {home for home in homes if home is not None}
+    return survey
 
 
 def _with_keywords(message: str) -> str:

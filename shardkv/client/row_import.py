@@ -6,17 +6,18 @@ therefore stores the segments under a new home. It then follows the protocol of
 `shardkv/redis/segment_staging.py`: it creates the home, writes the segments, and commits the head
 only if the garbage collector has not touched the home in the meantime.
 
-In an export of version 0.3.0, a head may precede its segments. It is then written first.
+In an export of version 0.3.0, a head may precede its segments. It is then written first. If the
+export has only the head or only the segments, the other part may be in the store or in another
+file, so those rows keep their names.
 """
 
 import asyncio
-from collections.abc import Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from shardkv.errors import Unavailable, VersionMismatch
 from shardkv.interchange.native import prefixed
-from shardkv.interchange.redis_segments import Head, home_of_key, parse_head
+from shardkv.interchange.redis_segments import CollectionSurvey, Head, home_of_key, parse_head
 from shardkv.types import Put
 from shardkv.util.text import quoted
 
@@ -43,12 +44,11 @@ class RowImporter:
 
     Args:
         prefix: The prefix to add to every key.
-        homes: The homes of the export's collections; see `redis_segments.home_of_row`. Other keys
-            that look like segments are ordinary rows.
+        survey: The collections in the export. Other keys that look like segments are ordinary rows.
     """
 
-    def __init__(self, store: "Clerk", prefix: bytes = b"", homes: Collection[bytes] = ()) -> None:
-        self._store, self._prefix, self._homes = store, prefix, homes
+    def __init__(self, store: "Clerk", prefix: bytes, survey: CollectionSurvey) -> None:
+        self._store, self._prefix, self._survey = store, prefix, survey
         self._new_homes: dict[bytes, _NewHome] = {}
 
     async def put(self, key: bytes, value: bytes, ttl: float | None) -> None:
@@ -58,10 +58,13 @@ class RowImporter:
             Unavailable: The row is a head whose segments were deleted. The key is unchanged.
             ShardKVError: This write failed or, for a head, that of one of its segments.
         """
-        if (home := home_of_key(key)) is not None and home in self._homes:
+        if (home := home_of_key(key)) is not None and self._survey.is_complete(home):
             await self._put_segment(self._new_home(home), key[len(home) :], value)
-        elif (head := parse_head(key, value)) is not None and head.home in self._homes:
+        elif (head := parse_head(key, value)) is not None and self._survey.is_complete(head.home):
             await self._put_head(self._prefix + key, head, ttl)
+        elif self._survey.lacks_head(key):
+            with suppress(VersionMismatch):  # The home of a live collection must not be redirected.
+                await self._store.put(prefixed(self._prefix, key), value, if_version=0)
         else:
             await self._store.put(prefixed(self._prefix, key), value, ttl=ttl)
 

@@ -51,12 +51,33 @@ def home_of_key(key: bytes) -> bytes | None:
     return None if found is None else found[1]
 
 
-def home_of_row(key: bytes, value: bytes) -> bytes | None:
-    """Return the home if the row's value shows that it is a head or a segment."""
-    if not value.startswith(_MARK):
-        return None
-    head = parse_head(key, value)
-    return home_of_key(key) if head is None else head.home
+class CollectionSurvey:
+    """Records which parts of each collection an export contains.
+
+    An export of a key prefix can have a head without its segments, or the reverse.
+    """
+
+    def __init__(self) -> None:
+        self._with_head: set[bytes] = set()
+        self._with_parts: set[bytes] = set()
+        self._with_segments: set[bytes] = set()
+
+    def add(self, key: bytes, value: bytes) -> None:
+        """Record a row of the export."""
+        if (home := home_of_key(key)) is not None:
+            self._with_parts.add(home)
+            if value.startswith(_MARK):
+                self._with_segments.add(home)
+        elif (head := parse_head(key, value)) is not None:
+            self._with_head.add(head.home)
+
+    def is_complete(self, home: bytes) -> bool:
+        """Return whether the export has both a head and the keys under its home."""
+        return home in self._with_head and home in self._with_parts
+
+    def lacks_head(self, home: bytes) -> bool:
+        """Return whether the export has segments under this home, but not their head."""
+        return home in self._with_segments and home not in self._with_head
 
 
 def prefixed_key(prefix: bytes, key: bytes) -> bytes | None:

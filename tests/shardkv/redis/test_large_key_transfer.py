@@ -16,7 +16,7 @@ from shardkv.cli.export_command import ExportWriter
 from shardkv.cli.failures import Failure
 from shardkv.cli.import_command import put_rows
 from shardkv.healing.planner import HealPolicy
-from shardkv.interchange.redis_segments import home_of_row
+from shardkv.interchange.redis_segments import CollectionSurvey
 from shardkv.protocol.lists import Listed
 from shardkv.redis import segment_gc
 from shardkv.redis.commands import keys
@@ -120,8 +120,10 @@ async def exported(world: World, prefix: str = "") -> list[Row]:
 
 
 async def imported(world: World, rows: list[Row], prefix: bytes = b"") -> None:
-    homes = {home for row in rows if (home := home_of_row(*row))}
-    await put_rows(world.kv, iter(rows), prefix, homes=homes)
+    survey = CollectionSurvey()
+    for row in rows:
+        survey.add(*row)
+    await put_rows(world.kv, iter(rows), prefix, survey=survey)
 
 
 @pytest.mark.release
@@ -214,6 +216,41 @@ async def test_an_import_accepts_segments_that_follow_their_head(world: World) -
     await segment_gc.sweep(world.kv, b"{")
 
     assert await members(world.client(), "list", "copy/q") == MEMBERS
+
+
+@story
+async def test_a_head_and_its_segments_may_be_imported_separately(world: World) -> None:
+    """In version 0.3.0, an export of a collection's key did not include its segments."""
+    client = world.client()
+    await fill(client, "list", "q")
+    *parts, head = await exported(world, "q")
+
+    await imported(world, [head])
+    assert await members(world.client(1), "list", "q") == MEMBERS
+
+    await client.ask("DEL q")
+    assert not await leaked(world.kv)
+    await imported(world, parts)
+    await imported(world, [head])
+    await segment_gc.sweep(world.kv, b"{")
+    assert await members(client, "list", "q") == MEMBERS
+
+
+@story
+async def test_importing_segments_without_their_head_leaves_their_collection_intact(
+    world: World,
+) -> None:
+    client = world.client()
+    await fill(client, "list", "q")
+    parts = await exported(world, "{q}")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(keys, "MOVED_BYTES_MAX", 0)  # It keeps its segments.
+        await client.ask("RENAME q r")
+
+    await imported(world, parts)
+    await segment_gc.sweep(world.kv, b"{")
+
+    assert await members(world.client(1), "list", "r") == MEMBERS
 
 
 @story
