@@ -7,7 +7,7 @@ remembers its recent writes.
 
 An ordinary read does not show who wrote a key or when it was deleted, so a client cannot tell from
 its result whether the node is behind the client's own write. A reader that sends a stamp therefore
-gets such a result only while its key's group has a 0.3.0 member.
+gets such a result only if a member of its key's group rejects the query, as 0.3.0 does.
 """
 
 import asyncio

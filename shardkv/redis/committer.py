@@ -38,7 +38,7 @@ class Committer:
     Args:
         clock: Returns seconds since the epoch.
         cache: The cache from which deleted segments are evicted.
-        pace: Is told about each conflict.
+        pace: Records each conflict.
     """
 
     def __init__(

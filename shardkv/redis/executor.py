@@ -47,7 +47,7 @@ from shardkv.redis.data.segments import is_immutable
 from shardkv.redis.data.values import is_segmented
 from shardkv.redis.evaluation import execute_calls, keys_to_read
 from shardkv.redis.locked_reads import holds, read_locked
-from shardkv.redis.row_reader import ROWS_BYTES_MAX, RowReader
+from shardkv.redis.row_reader import ROWS_BYTES_MAX, RowReader, drop_segments
 from shardkv.redis.script_rows import ScriptRows, version_checks
 from shardkv.redis.scripts import SCRIPTS, Scripts
 from shardkv.redis.value_cache import FRESH_SECONDS, ValueCache
@@ -188,20 +188,21 @@ class CommandExecutor:
         while True:
             try:
                 ran, refusal = await self._run_once(calls, seen, watched, trials, seed)
-            except ErrorReply:  # A cached value may exceed a limit that the current one meets.
-                if await self.reader.validate(cached, seen, trials):
-                    raise
-            else:
                 if heads := self._committer.unread_heads(ran.writes, seen):
                     await self.reader.read(heads, seen, trials)
                     continue
                 if ran.missing and _may_write(calls):
                     await self.reader.read(ran.missing, seen, trials)
                     continue
-                if ran.missing:
-                    await self.reader.read([*cached, *ran.missing], seen, trials)
-                elif ran.writes or not cached or await self.reader.validate(cached, seen, trials):
+                if not ran.missing and (ran.writes or not cached):
                     return ran, refusal
+                is_current = await self.reader.validate(cached, seen, trials, ran.missing)
+                if is_current and not ran.missing:
+                    return ran, refusal
+            except ErrorReply:  # A cached value may exceed a limit that the current one meets.
+                drop_segments(seen)
+                if await self.reader.validate(cached, seen, trials):
+                    raise
             cached = {}
 
     async def _run_once(

@@ -72,19 +72,26 @@ class RowReader:
         cached: Mapping[bytes, ReadRow],
         seen: dict[bytes, ReadRow],
         trials: RetryPolicy,
+        missing: Iterable[bytes] = (),
     ) -> bool:
         """Read cached rows again, and return whether a run on them had the current values.
 
         A TTL can change without a new version. The result is therefore also False if the key has
         expired by either the cached or the current TTL.
+
+        Args:
+            missing: More keys to read in the same request.
         """
-        await self.read(cached, seen, trials)
+        await self.read([*cached, *missing], seen, trials)
         now = self._clock()
-        return all(
+        is_current = all(
             row.version == seen[name].version
             and all(ends is None or ends > now for ends in (row.ends, seen[name].ends))
             for name, row in cached.items()
         )
+        if not is_current:
+            drop_segments(seen)
+        return is_current
 
     async def _rows(
         self, names: Sequence[bytes], seen: Mapping[bytes, ReadRow], trials: RetryPolicy
@@ -145,6 +152,12 @@ class RowReader:
         if data is not None:
             self._cache.keep(name, row, 0.0)
         return row
+
+
+def drop_segments(seen: dict[bytes, ReadRow]) -> None:
+    """Remove the segments of outdated heads, which must not count toward `ROWS_BYTES_MAX`."""
+    for name in list(filter(is_immutable, seen)):
+        del seen[name]
 
 
 def expiry_from_ttl(left_ms: int | None, now: float) -> float | None:

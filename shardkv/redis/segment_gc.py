@@ -53,7 +53,7 @@ async def sweep_forever(kv: Clerk) -> None:
     while True:
         await asyncio.sleep(kv.rng.uniform(0.5, 1) * SECOND_LOOK_SECONDS)
         try:
-            if not await may_list(kv, b"{"):  # Taking the turn would keep others from sweeping.
+            if not await may_list(kv, b"{"):  # Claiming the sweep would block other gateways.
                 continue
             await kv.put(SWEEPER, b"", if_version=0, ttl=SWEEP_SECONDS)
             if suspects := await find_orphans(kv, b"{"):

@@ -186,6 +186,24 @@ async def test_a_stale_cached_collection_causes_no_error(world: World) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("tiny")
+@pytest.mark.parametrize("command", ["LRANGE q 0 -1", "LREM q 0 none"])
+def test_the_segments_of_a_stale_cached_head_do_not_count_toward_the_limit(
+    command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def tell(world: World) -> None:
+        reader, writer = world.client(), world.client(1)
+        await writer.ask(["RPUSH", "q", *MEMBERS[:100]])
+        await reader.ask("LLEN q")
+        await world.kv.delete("q")  # This leaves the segments in place.
+        monkeypatch.setattr(row_reader, "ROWS_BYTES_MAX", 20)
+
+        assert await reader.ask(command) in ([], 0)
+
+    played(tell)
+
+
+@pytest.mark.slow
 @pytest.mark.patches
 @story
 async def test_a_cached_head_is_validated_in_the_request_for_its_segment(world: World) -> None:
