@@ -188,7 +188,7 @@ def test_a_follower_that_missed_moves_becomes_the_group_and_they_settle(under_wa
         await world.settled(number, (G1, G2))
         await asyncio.sleep(1.0)
         last = await world.finish()
-        assert [one.shard for one in fates.anew] == world.begun_anew(G1, G2) == [*coming[:2]]
+        assert [one.shard for one in fates.emptied] == world.begun_anew(G1, G2) == [*coming[:2]]
         assert not fates.unsure
         routing = SlotRouting(NSHARDS)
         whole = (*away[:2], *coming[2:])
@@ -237,9 +237,9 @@ def test_the_plan_names_every_shard_that_will_begin_anew(seed: int) -> None:
         await world.finish()
 
         assert not fates.unsure
-        assert [one.shard for one in fates.anew] == world.begun_anew(G1, G2, G3)
+        assert [one.shard for one in fates.emptied] == world.begun_anew(G1, G2, G3)
         if seed == 1:
-            assert fates.anew, "a run that loses nothing shows nothing of this"
+            assert fates.emptied, "a run that loses nothing shows nothing of this"
 
     play(main(), name)
 

@@ -44,7 +44,7 @@ def anew(
 ) -> list[int]:
     found = told(survivor, configs, **others)
     assert not found.unsure
-    return [one.shard for one in found.anew]
+    return [one.shard for one in found.emptied]
 
 
 def test_a_survivor_that_missed_nothing_forgot_nothing() -> None:
@@ -73,7 +73,7 @@ def test_what_was_on_its_way_when_the_survivor_was_cut_off_counts_too() -> None:
 
     assert anew(survivor, configs, B=stands(2, (1, LEAVING, 2, 1, A))) == []
     found = told(survivor, configs, B=stands(2, (1, ABSENT, 2, 1, 0)))
-    assert found.anew == (ForgottenShard(S1, N2, B),)
+    assert found.emptied == (ForgottenShard(S1, N2, B),)
 
 
 def test_what_a_later_owner_took_over_is_not_lost() -> None:
