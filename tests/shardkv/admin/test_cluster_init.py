@@ -81,7 +81,7 @@ def test_a_copy_of_a_cluster_is_run_where_it_lies(tmp_path: Path) -> None:
 
 def test_a_node_is_looked_for_where_its_settings_have_it_listen(tmp_path: Path) -> None:
     """`node.yaml` is the user's to edit: a port that somebody else needs is changed there."""
-    place, client = prepare(plan(tmp_path)).nodes["n2"], f"127.0.0.1:{PORT + 500}"
+    place, client = prepare(plan(tmp_path)).nodes["n2"], f"127.0.0.1:{PORT + 50}"
     settings = Path(place.data) / "node.yaml"
     changed = settings.read_text().replace(place.client, client, 1)
     settings.write_text(changed.replace(f'"{place.http}"', "off"))
