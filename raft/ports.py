@@ -73,7 +73,7 @@ class Disk(Reader, Protocol):
     """
 
     @property
-    def relief(self) -> "asyncio.Future[None] | None":
+    def backpressure(self) -> "asyncio.Future[None] | None":
         """The backpressure signal, normally None.
 
         It is a future while unwritten data is accumulating in memory. Writers that can wait should
@@ -216,8 +216,8 @@ class StateStore(Protocol):
     def applied(self) -> EntryId: ...
 
     @property
-    def relief(self) -> "asyncio.Future[None] | None":
-        """The backpressure signal. See `Disk.relief`."""
+    def backpressure(self) -> "asyncio.Future[None] | None":
+        """The backpressure signal. See `Disk.backpressure`."""
         ...
 
     @property

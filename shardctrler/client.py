@@ -178,8 +178,8 @@ class ControllerClient:
 
         If `number` is None, negative or beyond the newest configuration, return the newest.
         """
-        asked = NEWEST if number is None or number < 0 else number
-        return (await self._view(asked, timeout)).config
+        requested_number = NEWEST if number is None or number < 0 else number
+        return (await self._view(requested_number, timeout)).config
 
     async def config(self, number: ConfigNumber, *, timeout: float | None = None) -> ShardConfig:
         """Return exactly the configuration with this number.
@@ -481,7 +481,7 @@ class ControllerClient:
             reason = self._rejections.permanent(self._endpoints, self._loop.time())
             if reason and not (attempts.may_be_done and method == CHANGE):
                 raise Rejected(reason)
-            if attempts.fruitless >= len(self._endpoints):
+            if attempts.failures >= len(self._endpoints):
                 if attempts.denied and not attempts.may_be_done:
                     raise NotAllowed(attempts.denied)
                 await asyncio.sleep(min(attempts.pause(self._rng), max(left, 0)))
@@ -536,22 +536,22 @@ class ControllerClient:
         return reply
 
     def _choose_next_endpoint(
-        self, asked: Address, reply: Reply | None, attempts: "_Attempts"
+        self, target: Address, reply: Reply | None, attempts: "_Attempts"
     ) -> None:
         """Choose the next endpoint: follow a leader hint not yet tried, or else go round-robin."""
-        attempts.fruitless += 1
+        attempts.failures += 1
         hint = Address("")
         if reply is not None and reply.status is Status.NOT_LEADER:
             hint = Address(reply.payload.decode(errors="replace"))
-        if hint and hint != asked and hint not in attempts.hints:
+        if hint and hint != target and hint not in attempts.hints:
             attempts.hints.append(hint)
             self._leader = hint
             return
         # If the hinted leader failed too, skip the replica that gave the hint. It may have stopped
         # and would then name the same leader forever.
-        misled = bool(attempts.hints)
+        was_redirected = bool(attempts.hints)
         attempts.hints.clear()
-        if misled or self._leader in (None, self._endpoints[self._next]):
+        if was_redirected or self._leader in (None, self._endpoints[self._next]):
             self._next = (self._next + 1) % len(self._endpoints)
         self._leader = None
 
@@ -564,7 +564,7 @@ class _Attempts:
 
     def __init__(self) -> None:
         self.may_be_done = False  # whether an attempt was sent but got no definite response
-        self.fruitless = 0  # the number of failed attempts
+        self.failures = 0  # the number of failed attempts
         self.hints: list[Address] = []  # the current chain of leader hints
         self.last = "none"
         self.denied = ""  # the reason, if a replica denied permission
@@ -574,7 +574,7 @@ class _Attempts:
 
         The jitter keeps clients that failed together from retrying together.
         """
-        doublings = min(self.fruitless, 16)
+        doublings = min(self.failures, 16)
         return rng.uniform(0, min(PAUSE_SECONDS_MAX, PAUSE_SECONDS_MIN * 2**doublings))
 
 

@@ -226,7 +226,7 @@ class Code(IntEnum):
     UNKNOWN_GROUP = 7  # (gid)
     LAST_GROUP = 8  # (gid)
     SHARD_OUT_OF_RANGE = 9  # (shard, highest shard)
-    NOTHING_ASKED = 10  # (): an empty list or a duplicate gid
+    INVALID_GROUP_LIST = 10  # (): an empty list or a duplicate gid
     OLD_MEMBERSHIP = 11  # (gid, current version)
     BAD_COMMAND = 12  # (): the server should not have accepted this command
     UUID_CHANGED = 13  # (gid): the gid now refers to another group

@@ -104,7 +104,7 @@ _MESSAGES = {
     Code.UNKNOWN_GROUP: "group {} is not in the configuration",
     Code.LAST_GROUP: "group {} is the last one, so no group could take over its shards",
     Code.SHARD_OUT_OF_RANGE: "shard {} does not exist: shards are 0 to {}",
-    Code.NOTHING_ASKED: "the change must list at least one group, without duplicates",
+    Code.INVALID_GROUP_LIST: "the change must list at least one group, without duplicates",
     Code.OLD_MEMBERSHIP: "stale membership update: group {} is already at version {}",
     Code.UUID_CHANGED: "group ID {} now refers to a different group; check its status before "
     "retrying",

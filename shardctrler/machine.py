@@ -290,7 +290,7 @@ class ControllerMachine:
         config, directory = self.view
         gids = [group.gid for group in join.groups]
         if not gids or len(set(gids)) != len(gids):
-            return Answer(Code.NOTHING_ASKED)
+            return Answer(Code.INVALID_GROUP_LIST)
         if len(config.groups) + len(gids) > self._groups_max:
             return Answer(Code.TOO_MANY_GROUPS, (self._groups_max,))
         records = dict(directory.groups)
@@ -315,7 +315,7 @@ class ControllerMachine:
     def _leave(self, leave: Leave) -> Answer | View:
         config = self.view.config
         if not leave.gids or len(set(leave.gids)) != len(leave.gids):
-            return Answer(Code.NOTHING_ASKED)
+            return Answer(Code.INVALID_GROUP_LIST)
         for gid in leave.gids:
             if gid not in config.groups:
                 return Answer(Code.UNKNOWN_GROUP, (gid,))

@@ -6,7 +6,7 @@ recovery is interrupted before that, the next `ctl recover apply` must be able t
 
 The directory version alone is not enough, because `Adopt` also skips versions whenever it writes a
 replication factor (`replication_factor.py`). A completed recovery therefore stores a marker, in the
-same kind of record, with the number of recoveries so far (`births`).
+same kind of record, with the number of recoveries so far (`recoveries`).
 
 If there is neither a marker nor any other metadata record, the version is conclusive. If there are
 only other metadata records, the state is unknown and `Adopt` is applied again. That merely skips
@@ -24,21 +24,21 @@ seen a later version would ignore an earlier one.
 """
 
 
-def with_recovery_marker(directory: Directory, births: int) -> Directory:
-    """Return the directory with a marker that recovery number `births` is complete."""
-    note = {NOTE: GroupRecord(RETIRED, births, ())}
+def with_recovery_marker(directory: Directory, recoveries: int) -> Directory:
+    """Return the directory with a marker that recovery number `recoveries` is complete."""
+    note = {NOTE: GroupRecord(RETIRED, recoveries, ())}
     return Directory(directory.version, {**directory.groups, **note}, directory.nodes)
 
 
-def has_recovery_marker(directory: Directory, births: int) -> bool:
-    """Return whether the latest of `births` recoveries is known to be complete."""
-    if births == 0:
+def has_recovery_marker(directory: Directory, recoveries: int) -> bool:
+    """Return whether the latest of `recoveries` recoveries is known to be complete."""
+    if recoveries == 0:
         return True
     note = directory.groups.get(NOTE)
     if note is not None:
-        return note.version >= births
-    wished = any(map(is_metadata_record, directory.groups))
-    return not wished and directory.version // VERSIONS_SKIPPED >= births
+        return note.version >= recoveries
+    has_metadata = any(map(is_metadata_record, directory.groups))
+    return not has_metadata and directory.version // VERSIONS_SKIPPED >= recoveries
 
 
 def skips_lost(survivor: Directory, known: Directory) -> int:

@@ -60,11 +60,11 @@ def is_metadata_record(gid: GroupId) -> bool:
     return gid >= _EVERY
 
 
-def set_replication_factors_command(view: View, wishes: ReplicationFactors) -> Adopt:
-    """Return the command that replaces the view's replication factors with `wishes`."""
+def set_replication_factors_command(view: View, factors: ReplicationFactors) -> Adopt:
+    """Return the command that replaces the view's replication factors with `factors`."""
     before = replication_factors_in(view.directory)
-    numbers = {_EVERY: wishes.every} | {
-        GroupId(_EVERY + 1 + gid): wishes.own.get(gid, 0) for gid in (*before.own, *wishes.own)
+    numbers = {_EVERY: factors.every} | {
+        GroupId(_EVERY + 1 + gid): factors.own.get(gid, 0) for gid in (*before.own, *factors.own)
     }
     records = {gid: GroupRecord(RETIRED, number, ()) for gid, number in numbers.items()}
     config, directory = view

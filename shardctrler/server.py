@@ -91,7 +91,7 @@ class ControllerServer:
         self._session_idle_seconds = session_idle_seconds
         self._loop = asyncio.get_running_loop()
         self._watches: dict[asyncio.Future[None], None] = {}  # an ordered set
-        self._last_told: tuple[View, bytes] | None = None
+        self._last_encoded: tuple[View, bytes] | None = None
         self._expiry: asyncio.Task[None] | None = None
         self._closed = False
 
@@ -183,12 +183,12 @@ class ControllerServer:
             if self._closed or not self._rsm.leads:
                 return encode_reply(self._refusal(NotLeader(self._rsm.replica.leader)))
             view = self._machine.view
-            news = (
+            has_changed = (
                 view.config.number > watch.number
                 or view.directory.version > watch.directory_version
             )
             left = deadline - self._loop.time()
-            if news:
+            if has_changed:
                 return self._encoded_view(view)
             if left <= 0 or len(self._watches) >= WATCHES_MAX:
                 return unchanged(view)
@@ -196,9 +196,9 @@ class ControllerServer:
 
     def _encoded_view(self, view: View) -> bytes:
         """Return the encoded reply for `view`, cached because every node gets the same one."""
-        if self._last_told is None or self._last_told[0] is not view:
-            self._last_told = (view, encode_reply(Reply(Status.OK, encode_view(view))))
-        return self._last_told[1]
+        if self._last_encoded is None or self._last_encoded[0] is not view:
+            self._last_encoded = (view, encode_reply(Reply(Status.OK, encode_view(view))))
+        return self._last_encoded[1]
 
     async def _changed(self, seconds: float) -> None:
         """Wait for the next change of the view, for at most `seconds`."""

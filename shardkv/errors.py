@@ -466,7 +466,7 @@ def unavailable(outage: str) -> Unavailable:
 
 def no_node_reachable_error(troubles: Mapping[str, str]) -> Unavailable:
     """Return the error for when no endpoint is reachable, given the reason for each address."""
-    reasons = "; ".join(f"{address}: {trouble}" for address, trouble in troubles.items())
+    reasons = "; ".join(f"{address}: {failure}" for address, failure in troubles.items())
     error = Unavailable(f"no node is reachable: {reasons}")
     error.silent = dict(troubles)
     return error

@@ -375,8 +375,8 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
         if not paths:
             return [], []
         inside = len(paths) == 1 if is_pattern else into and not trailing_sep(path)
-        froms = [f"/{each}" for each in paths]
-        return paths, _apart(paths, other_paths(froms, target, inside, not is_one), self.isdir)
+        sources = [f"/{each}" for each in paths]
+        return paths, _apart(paths, other_paths(sources, target, inside, not is_one), self.isdir)
 
     def copy(
         self,

@@ -85,7 +85,7 @@ LEASE_SECONDS: Final = 30.0
 """The default TTL of a lease's keys."""
 EXPIRE_KEYS_MAX: Final = 256
 """Maximum number of keys in one expiry command, which blocks requests for a few milliseconds."""
-PROLONG_KEYS_MAX: Final = 128
+RENEW_KEYS_MAX: Final = 128
 """Maximum number of keys in one renewal command."""
 
 # Range deletes
@@ -131,7 +131,7 @@ ROUNDS_UNTIL_SLOWER: Final = 3
 
 A round is slow if more than half as many change log rows were written as were transferred.
 """
-ROUNDS_IN_VAIN_MAX: Final = 24
+STALLED_ROUNDS_MAX: Final = 24
 """Number of slow rounds since the backlog last halved after which the shard is frozen anyway."""
 SLOWED_BYTES_PER_SECOND: Final = 4 * MIB
 """The initial write rate limit of a throttled shard. Each further step halves it."""

@@ -264,7 +264,7 @@ class RaftInvariants:
     def drive_is_watched(self, node: str) -> None:
         self._durable[node] = _Durable()
 
-    def courier(self, name: str, inner: Sender) -> Sender:
+    def sender(self, name: str, inner: Sender) -> Sender:
         """Wrap a node's sender to check every outgoing message."""
         return _WatchedSender(self, name, inner)
 
@@ -499,11 +499,11 @@ class RaftInvariants:
 
     # Outgoing messages
 
-    def said(self, node: str, parcel: Envelope) -> None:
+    def said(self, node: str, envelope: Envelope) -> None:
         """Check an outgoing message for durability (R9) and for a valid term (R17)."""
-        message = parcel.content
+        message = envelope.content
         kind = type(message)
-        if self._picture is not None and parcel.gid == self.gid:
+        if self._picture is not None and envelope.gid == self.gid:
             self._picture.said(self.observer.now(), node, message, self._nodes)
         if isinstance(message, (SnapshotChunk, ChunkReply)):
             replica = self._lives[node].replica if node in self._lives else None
@@ -516,7 +516,7 @@ class RaftInvariants:
             elif replica is not None:
                 self.probes.chunk_taken(replica)
             return
-        if parcel.gid != self.gid:
+        if envelope.gid != self.gid:
             return
         self.messages += 1
         life = self._lives.get(node)
@@ -901,7 +901,7 @@ def watch_drive(
         if name not in (log, data):
             for _, record in batch:
                 promise = decode_promise(record) if record is not None else None
-                for vow in promise.vows if promise is not None else ():
+                for vow in promise.promises if promise is not None else ():
                     if (watcher := watchers.get(vow.gid)) is not None:
                         watcher.promise_durable(node, vow)
             return
@@ -927,9 +927,9 @@ class _WatchedSender:
     def __init__(self, invariants: RaftInvariants, name: str, inner: Sender) -> None:
         self._invariants, self._name, self._inner = invariants, name, inner
 
-    def post(self, address: str, parcel: Envelope) -> None:
-        self._invariants.said(self._name, parcel)
-        self._inner.post(address, parcel)
+    def post(self, address: str, envelope: Envelope) -> None:
+        self._invariants.said(self._name, envelope)
+        self._inner.post(address, envelope)
 
     def flush(self) -> None:
         self._invariants.turned(self._name)
@@ -957,9 +957,9 @@ class NodeSender:
     ) -> None:
         self._watchers, self._name, self._inner, self._touched = watchers, name, inner, touched
 
-    def post(self, address: str, parcel: Envelope) -> None:
-        self._watchers[parcel.gid].said(self._name, parcel)
-        self._inner.post(address, parcel)
+    def post(self, address: str, envelope: Envelope) -> None:
+        self._watchers[envelope.gid].said(self._name, envelope)
+        self._inner.post(address, envelope)
 
     def flush(self) -> None:
         for gid in self._touched:

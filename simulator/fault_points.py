@@ -140,10 +140,10 @@ class FaultPoints:
         return entries
 
     def _twice(self, usual: Callable[..., None]) -> object:
-        def post(courier: FrameSender, address: str, parcel: Envelope) -> None:
-            usual(courier, address, parcel)
+        def post(sender: FrameSender, address: str, envelope: Envelope) -> None:
+            usual(sender, address, envelope)
             if self.fires("a message twice"):
-                usual(courier, address, parcel)
+                usual(sender, address, envelope)
 
         return post
 

@@ -21,7 +21,7 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import MemberChange
 from shardkv.errors import ShardKVError
-from shardkv.healing.observations import SHUN_SECONDS
+from shardkv.healing.observations import AVOID_SECONDS
 from shardkv.healing.planner import HealPolicy
 from simulator.cluster import SimCluster
 from simulator.operator import Operator
@@ -33,7 +33,7 @@ POLICY: Final = HealPolicy(
     # disable leader balancing, because an idle cluster must hold no elections (L7)
     uneven_seconds=1e9,
 )
-SPARE_SECONDS: Final = 3 * GRACE_SECONDS + SHUN_SECONDS
+SPARE_SECONDS: Final = 3 * GRACE_SECONDS + AVOID_SECONDS
 """Extra time that a self-healing cluster may take to converge.
 
 A node must be unresponsive for the grace period before it is replaced, and the healer backs off

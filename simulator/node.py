@@ -27,7 +27,7 @@ from raft.host.tracing import EntryTracer
 from raft.ports import StateMachine
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import NodeAddresses
-from shardkv.datadir.disk_space import PLENTY, DiskSpace, DiskUsage
+from shardkv.datadir.disk_space import UNLIMITED, DiskSpace, DiskUsage
 from shardkv.healing.healer import Healer
 from shardkv.healing.heartbeats import LocalNodeState
 from shardkv.healing.planner import HealPolicy
@@ -88,9 +88,9 @@ class WatchedHost(Host):
     """The most recently requested read barrier of each group."""
     world: World
 
-    async def rebirth(self, gid: GroupId, uuid: GroupUuid) -> ReplicaRecord:
+    async def recreate_group(self, gid: GroupId, uuid: GroupUuid) -> ReplicaRecord:
         self.world.reborn(gid, uuid, self.replicas[gid].core.log)
-        return await super().rebirth(gid, uuid)
+        return await super().recreate_group(gid, uuid)
 
     async def start_replica(
         self, gid: GroupId, machine: StateMachine, tracer: EntryTracer | None = None
@@ -140,7 +140,7 @@ class SimNode:
         self.healer: Healer | None = None
         self.space: DiskUsage | None = None
         """The simulated disk usage, or None for plenty of free space."""
-        self.disk_space = DiskSpace(lambda: self.space or PLENTY)
+        self.disk_space = DiskSpace(lambda: self.space or UNLIMITED)
         """The process's view of its disk usage. It is refreshed only if self-healing is enabled."""
         self.location = ""
         self._new = True  # it has never held a replica
@@ -152,7 +152,7 @@ class SimNode:
         self._cluster = cluster
         self._log_store: LogStore | None = None
         self._starting: asyncio.Task[None] | None = None
-        self._chores: dict[asyncio.Task[None], None] = {}
+        self._background_tasks: dict[asyncio.Task[None], None] = {}
         self._steps_told = 0  # healing steps of this process already counted
         self._ending: list[asyncio.Task[None]] = []
         self._closers: list[Callable[[], Coroutine[Any, Any, None]]] = []
@@ -165,7 +165,7 @@ class SimNode:
     @property
     def keeper(self) -> HintedWriteQueue | None:
         """The hinted write queue, or None if the node is down or hinted handoff is disabled."""
-        return self.assembly.keeper if self.assembly is not None else None
+        return self.assembly.hint_queue if self.assembly is not None else None
 
     @property
     def running(self) -> bool:
@@ -230,7 +230,7 @@ class SimNode:
         transport = self.transport = cluster.network.transport(self.address)
         codec = FrameCodec(CLUSTER, self.name, self.address)
         touched: dict[GroupId, None] = {}
-        courier = NodeSender(
+        sender = NodeSender(
             cluster.watchers,
             self.name,
             FrameSender(
@@ -245,7 +245,7 @@ class SimNode:
             address=self.address,
             log_store=self._log_store,
             data_disk=self.drive.disk(DATA),
-            courier=courier,
+            sender=sender,
             codec=codec,
             config=cluster.raft,
             rng=Random(rng.random()),
@@ -257,7 +257,7 @@ class SimNode:
         self.host.world = cluster
         transport.listen(self.host.receive)
         transport.on_peer_down(self.host.peer_down)
-        space = self.disk_space = DiskSpace(lambda: self.space or PLENTY)
+        space = self.disk_space = DiskSpace(lambda: self.space or UNLIMITED)
         self.assembly = GroupServices(
             self.host,
             transport,
@@ -267,7 +267,8 @@ class SimNode:
             rng=Random(rng.random()),
             new_machine=cluster.new_machine,
             services=NodeServices(
-                roomy=lambda: space.roomy, now=lambda: self._loop.time() + self.jumped
+                has_disk_space=lambda: space.has_disk_space,
+                now=lambda: self._loop.time() + self.jumped,
             ),
         )
         await self.assembly.open()
@@ -302,7 +303,7 @@ class SimNode:
             retire=retire,
             own=lambda: LocalNodeState(
                 boot,
-                roomy=space.roomy,
+                has_disk_space=space.has_disk_space,
                 work=self.work,
                 new=self._is_new(host),
                 location=self.location,
@@ -378,7 +379,7 @@ class SimNode:
         self._count_hand_overs()
         if self._starting is not None:
             self._starting.cancel()
-        for chore in self._chores:
+        for chore in self._background_tasks:
             chore.cancel()
         lost, torn = self.drive.lost_writes, self.drive.torn_records
         end_drive()
@@ -475,11 +476,11 @@ class SimNode:
         complete.
         """
         chore = asyncio.get_running_loop().create_task(work, context=self.context)
-        self._chores[chore] = None
+        self._background_tasks[chore] = None
         try:
             (error,) = await asyncio.gather(chore, return_exceptions=True)
         finally:
-            self._chores.pop(chore, None)
+            self._background_tasks.pop(chore, None)
         if isinstance(error, Exception) and not isinstance(error, DiskFailed):
             raise error
         return error is None

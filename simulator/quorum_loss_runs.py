@@ -26,7 +26,7 @@ from shardctrler.types import ConfigNumber, View
 from shardkv.errors import ShardKVError
 from shardkv.healing.planner import HealPolicy
 from shardkv.protocol.admin import BadAdmin
-from shardkv.recovery.abandon_group import Abandoner
+from shardkv.recovery.abandon_group import AbandonProcedure
 from shardkv.recovery.abandoned_shards import Losses
 from shardkv.recovery.assessment import RecoveryRefused
 from shardkv.recovery.recover_group import Recoverer
@@ -82,8 +82,8 @@ class QuorumLossConfig:
     workload: WorkloadConfig = field(default_factory=WorkloadConfig)
 
 
-class _WatchedAbandoner(Abandoner):
-    """An `Abandoner` that tells the oracle which shards it is about to report as lost."""
+class _WatchedAbandoner(AbandonProcedure):
+    """An `AbandonProcedure` that tells the oracle which shards it is about to report as lost."""
 
     memory: RecoveryOracle
     cluster: SimCluster
@@ -241,7 +241,7 @@ class QuorumLossRun:
         transport = self._cluster.network.transport(Address(name))
         return Recoverer(transport, self._addresses, self._chance.rng(name), self._tell)
 
-    def _abandoner(self, name: str) -> Abandoner:
+    def _abandoner(self, name: str) -> AbandonProcedure:
         """Create an operator process for `ctl abandon`."""
         cluster = self._cluster
         transport = cluster.network.transport(Address(name))
@@ -299,17 +299,17 @@ class QuorumLossRun:
         while True:
             view = await admin.newest(timeout=5.0)
             found = await recoverer.plan(gid, view.directory.groups[gid])
-            fates = await recoverer.forgotten(admin, view, found)
-            if fates is not None and not fates.unsure and fates == said:
+            outcomes = await recoverer.forgotten(admin, view, found)
+            if outcomes is not None and not outcomes.unsure and outcomes == said:
                 break
-            said = fates
+            said = outcomes
             await self._revive()
             await asyncio.sleep(SETTLES_SECONDS)
             if cluster.uuids[gid] != before:
                 return
             self._not_for_ever(ends)
-        cluster.oracle.memory.announced = dict.fromkeys(one.shard for one in fates.emptied)
-        if fates.stands_at < fates.newest:
+        cluster.oracle.memory.announced = dict.fromkeys(one.shard for one in outcomes.emptied)
+        if outcomes.at_config < outcomes.newest:
             self.observer.probe("survivor was configurations behind")
 
     def _strike(self) -> None:

@@ -24,7 +24,7 @@ async def compared(cluster: SimCluster, gid: GroupId, by: str = "judge") -> Comp
     """
     leader = cluster.leader(gid)
     if leader is None:
-        return Comparison(group=Group(gid, b"", "", ()), trouble="it has no leader")
+        return Comparison(group=Group(gid, b"", "", ()), failure="it has no leader")
     voters = tuple(str(member.node) for member in cluster.voters(gid))
     group = Group(gid, cluster.uuids[gid], str(leader.name), voters)
     transport = cluster.network.transport(Address(by))

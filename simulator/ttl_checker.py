@@ -33,7 +33,7 @@ from shardkv.protocol.commands import (
     Expire,
     Finish,
     Prepare,
-    Prolong,
+    RenewTtls,
     TransactionId,
 )
 from shardkv.server.key_expiry import STEP_SECONDS_MAX, KeyExpirer
@@ -269,10 +269,10 @@ class TimedMachine(WatchedMachine):
             self.judge.finished(held.id, command.id, self._heard, pending, done=command.done)
         return answer
 
-    def _prolong(self, held: HeldShard, command: Prolong, rows: Rows) -> Answer:
+    def _renew_ttls(self, held: HeldShard, command: RenewTtls, rows: Rows) -> Answer:
         lives = [held.prefix + b"l" + key for key, _ in command.keys]
         before = [rows.get(row_key) for row_key in lives]
-        answer = super()._prolong(held, command, rows)
+        answer = super()._renew_ttls(held, command, rows)
         if self._first and (answer.code is Code.OK or answer == LOCKED):
             assert self._heard is not None, "a renewal must carry a timestamp"
             ttls = command.ttls or (None,) * len(command.keys)
@@ -409,7 +409,7 @@ class TtlWorkload:
             row = await clerk.get_row(key, timeout=seconds)
             if (row.value or b"").startswith(HERE):
                 seen = self._seen.setdefault(key, row.version)  # sometimes a stale version
-                await clerk.prolong({key: seen}, timeout=seconds)
+                await clerk.renew_ttls({key: seen}, timeout=seconds)
                 if rng.random() < 0.7:
                     self._seen.pop(key, None)
         elif what < 0.75:

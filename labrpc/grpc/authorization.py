@@ -58,11 +58,11 @@ class Caller(Protocol):
 class Authorizer(Protocol):
     """The policy that authenticates peers when they connect and authorizes their calls."""
 
-    async def meet(self, partner: PeerInfo) -> None:
+    async def meet(self, peer: PeerInfo) -> None:
         """Authenticate a peer that has just connected, or raise `Refused`."""
         ...
 
-    def caller(self, partner: PeerInfo) -> Caller | None:
+    def caller(self, peer: PeerInfo) -> Caller | None:
         """Return the current policy for the peer's calls, or None if it is unrestricted.
 
         Raises:
@@ -70,7 +70,7 @@ class Authorizer(Protocol):
         """
         ...
 
-    def own(self, partner: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
+    def own(self, peer: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
         """Return this peer's handlers, by method name, for the RPCs about connected peers.
 
         They are used only for methods that have no other handler.

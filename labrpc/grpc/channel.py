@@ -134,11 +134,11 @@ class PeerChannel:
         loop = asyncio.get_running_loop()
         pause_ms = RECONNECT_INITIAL_MILLISECONDS
         while True:
-            patience = loop.call_later(DIAL_SECONDS, self._lose)
+            timer = loop.call_later(DIAL_SECONDS, self._lose)
             try:
                 # gRPC keeps trying to connect, with its own backoff.
                 stream = await self._dial()
-                patience.cancel()
+                timer.cancel()
                 pause_ms = RECONNECT_INITIAL_MILLISECONDS
                 self.connected = self._may_queue = True
                 await self._feed(stream)
@@ -154,7 +154,7 @@ class PeerChannel:
                 # disconnected.
                 log.exception("the channel to %s failed unexpectedly; reconnecting", self._address)
             finally:
-                patience.cancel()
+                timer.cancel()
                 self._lose()
             await asyncio.sleep(pause_ms / 1000)
             pause_ms = min(2 * pause_ms, RECONNECT_MAX_MILLISECONDS)
@@ -165,7 +165,7 @@ class PeerChannel:
         If the gRPC stream itself were canceled while waiting for its connection, the task awaiting
         it would never wake up.
         """
-        dialling = self._dialling = asyncio.create_task(self._opener.open(patient=True))
+        dialling = self._dialling = asyncio.create_task(self._opener.open(wait_for_ready=True))
         try:
             return await dialling
         except asyncio.CancelledError:

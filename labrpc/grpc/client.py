@@ -64,7 +64,7 @@ class CallStream:
         self._stream: Stream | None = None
         self._sends = False  # whether `_send` is already scheduled
         self._cancelled_because = ""  # why `_hold` was canceled, if it was
-        self.asked = 0
+        self.call_count = 0
         """The number of calls made so far."""
 
     @property
@@ -87,7 +87,7 @@ class CallStream:
             "the body must be bytes; a later encoding error would not reach the caller"
         )
         loop = asyncio.get_running_loop()
-        self.asked += 1
+        self.call_count += 1
         number = next(self._ids)
         future: asyncio.Future[bytes] = loop.create_future()
         expires = loop.time() + timeout
@@ -158,7 +158,7 @@ class CallStream:
         """Open one stream and run it until it closes, then fail all pending calls."""
         error: RpcError | None = None
         try:
-            await self._converse(await self._opener.open(patient=False))
+            await self._read_replies(await self._opener.open(wait_for_ready=False))
         except StreamLost as lost:
             error = lost.error
         except (Violation, DecodeError) as violation:
@@ -172,7 +172,7 @@ class CallStream:
                 unsent = number in self._unsent
                 self._fail(number, error if unsent else Unknown(f"no response: {error}"))
 
-    async def _converse(self, stream: Stream) -> None:
+    async def _read_replies(self, stream: Stream) -> None:
         self._stream = stream
         writer = asyncio.create_task(self._write(stream))
         try:

@@ -136,7 +136,7 @@ class ConnectionDiagnoser:
         refresh: Callable[[], Awaitable[None]],
     ) -> None:
         self._tls, self._missing, self._refresh = tls, missing, refresh
-        self._told: dict[Address, str] = {}
+        self._reported: dict[Address, str] = {}
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -154,8 +154,8 @@ class ConnectionDiagnoser:
             await asyncio.sleep(LOOK_SECONDS)
             await self._refresh()
             missing = sorted(set(self._missing()))
-            for address in [there for there in self._told if there not in missing]:
-                del self._told[address]
+            for address in [there for there in self._reported if there not in missing]:
+                del self._reported[address]
             for address in missing:
                 await self._look_at(address)
 
@@ -167,6 +167,6 @@ class ConnectionDiagnoser:
             # must continue, because `refresh` reconnects with the new certificates once all are in
             # place.
             reason = f"could not determine the cause: {str(error) or repr(error)}"
-        if reason and reason != self._told.get(address):
+        if reason and reason != self._reported.get(address):
             log.warning("cannot connect to %s: %s", address, reason)
-        self._told[address] = reason
+        self._reported[address] = reason

@@ -349,11 +349,11 @@ class StreamOpener:
         until = self._by_grpc_until
         return -math.inf < until <= asyncio.get_running_loop().time()
 
-    async def open(self, *, patient: bool) -> Stream:
+    async def open(self, *, wait_for_ready: bool) -> Stream:
         """Open a stream and perform the handshake.
 
         Args:
-            patient: Whether to wait indefinitely for a connection.
+            wait_for_ready: Whether to wait indefinitely for a connection.
 
         Raises:
             StreamLost: There is no connection, or the handshake was rejected by either side.
@@ -364,7 +364,7 @@ class StreamOpener:
                 raise StreamLost(self._paused)
             self._paused = None
         try:
-            stream = await self._opened(patient)
+            stream = await self._opened(wait_for_ready)
         except StreamLost as lost:
             self._after_failure(lost)
             raise
@@ -456,29 +456,29 @@ class StreamOpener:
             reason.removeprefix("cluster id mismatch: "),
         )
 
-    async def _opened(self, patient: bool) -> Stream:
+    async def _opened(self, wait_for_ready: bool) -> Stream:
         loop = asyncio.get_running_loop()
         if self._direct is None or loop.time() < self._by_grpc_until:
-            return await self._greeted(None, patient)
+            return await self._greeted(None, wait_for_ready)
         try:
-            stream = await self._greeted(self._direct, patient)
+            stream = await self._greeted(self._direct, wait_for_ready)
             self._by_grpc_until, self._by_grpc_seconds = -math.inf, BY_GRPC_SECONDS
             return stream
         except NoDirectWay as error:
             why = str(error)
         # The failure may mean that the peer has exited, and its successor may accept direct
         # connections. Do not wait for the successor here, or it would be stuck with gRPC.
-        stream = await self._greeted(None, patient=False)
+        stream = await self._greeted(None, wait_for_ready=False)
         self._by_grpc_until = loop.time() + self._by_grpc_seconds
         self._by_grpc_seconds = min(2 * self._by_grpc_seconds, BY_GRPC_SECONDS_MAX)
         log.info("no direct connection to %s; falling back to gRPC: %s", self.address, why)
         return stream
 
-    async def _greeted(self, direct: DirectConnector | None, patient: bool) -> Stream:
+    async def _greeted(self, direct: DirectConnector | None, wait_for_ready: bool) -> Stream:
         method = self._kind.method
         connection = self._connection()
         self._dialled = weakref.ref(connection)
-        call: ByteStream = connection.stream_stream(method)(wait_for_ready=patient)
+        call: ByteStream = connection.stream_stream(method)(wait_for_ready=wait_for_ready)
         stream = Stream(call, self.address)
         try:
             await stream.greet(self._kind, self._identity, self._book, direct)

@@ -44,8 +44,8 @@ async def cluster_at(address: Address, *, timeout: float, tls: Tls | None = None
         except call_errors() as error:
             code, details = error.code().name, error.details() or "no response"
             if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
-                patience = min(timeout, HANDSHAKE_SECONDS)
-                if reason := await diagnose(address, tls, seconds=patience):
+                handshake_timeout = min(timeout, HANDSHAKE_SECONDS)
+                if reason := await diagnose(address, tls, seconds=handshake_timeout):
                     raise Refused("UNAUTHENTICATED", reason) from None
                 if (why := short_reason(code, details)) == SPEAKS_HTTP_1:
                     raise Refused("UNIMPLEMENTED", why) from None

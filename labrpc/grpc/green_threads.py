@@ -47,20 +47,20 @@ class OneShotEvent:
     """
 
     def __init__(self) -> None:
-        self._ear, self._rope = socket.socketpair()
+        self._reader, self._writer = socket.socketpair()
 
     def acquire(self, timeout: float = -1) -> bool:
-        self._ear.settimeout(None if timeout < 0 else timeout)
+        self._reader.settimeout(None if timeout < 0 else timeout)
         with suppress(TimeoutError):
-            return bool(self._ear.recv(1))
+            return bool(self._reader.recv(1))
         return False
 
     def release(self) -> None:
-        self._rope.send(b"!")
+        self._writer.send(b"!")
 
     def __del__(self) -> None:
-        self._ear.close()
-        self._rope.close()
+        self._reader.close()
+        self._writer.close()
 
 
 class SystemLoop(asyncio.SelectorEventLoop):

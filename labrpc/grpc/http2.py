@@ -347,8 +347,8 @@ class _Http2(asyncio.Protocol):
         self._notify_window()
 
     def _notify_window(self) -> None:
-        told, self._more_room = self._more_room, self._loop.create_future()
-        told.set_result(None)
+        waiter, self._more_room = self._more_room, self._loop.create_future()
+        waiter.set_result(None)
 
     def _end(self, stream: int, code: StatusCode, details: str) -> None:
         if (call := self._calls.get(stream)) is not None:

@@ -55,7 +55,7 @@ class PortInFlight:
         return self.clients / self._limits.connections_max
 
     @contextmanager
-    def partner(self, name: str) -> Iterator[None]:
+    def connection(self, name: str) -> Iterator[None]:
         """Count a peer's call stream against the connection limit for the duration of the block.
 
         Raises:

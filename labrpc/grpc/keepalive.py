@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from labrpc.limits import KEEPALIVE_ANSWER_SECONDS
 
-ASKED_MIN: Final = 2
+UNANSWERED_PINGS_MIN: Final = 2
 """Minimum number of unanswered retransmissions or probes, because a single packet may be lost."""
 LOOK_SECONDS: Final = 1.0
 """Maximum interval between checks of a connection that has data in flight."""
@@ -29,7 +29,7 @@ They are retransmits, probes, unacked, last_ack_recv, bytes_acked and notsent.
 class UnackedData(NamedTuple):
     """The state of a connection that has unacknowledged data."""
 
-    asked: int
+    pings: int
     """The number of consecutive unanswered retransmissions or window probes."""
     silent_seconds: float
     """The time since the peer's machine last acknowledged anything."""
@@ -39,7 +39,9 @@ class UnackedData(NamedTuple):
     @property
     def is_peer_dead(self) -> bool:
         """Whether the peer's machine is considered dead."""
-        return self.asked >= ASKED_MIN and self.silent_seconds >= KEEPALIVE_ANSWER_SECONDS
+        return (
+            self.pings >= UNANSWERED_PINGS_MIN and self.silent_seconds >= KEEPALIVE_ANSWER_SECONDS
+        )
 
     @property
     def look_again_seconds(self) -> float:

@@ -135,7 +135,7 @@ class KvHandler(Protocol):
     async def status(self, request: kv.StatusRequest, timeout: float) -> kv.StatusReply: ...
 
 
-def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler:
+def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler:
     """Build the service for a gRPC server whose in-flight operations `work` counts."""
 
     def method(
@@ -167,7 +167,7 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
             async def job() -> None:
                 """Execute the operation in a task that continues if the client disconnects."""
                 try:
-                    handler = await door.admitted(name, CallerInfo(context))
+                    handler = await kv_authorizer.admitted(name, CallerInfo(context))
                     seconds = max(timeout - ANSWER_SECONDS, timeout / 2)
                     reply = await carry_out(handler)(request, seconds)
                     _settle(outcome, reply.SerializeToString())
@@ -201,7 +201,7 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
     ) -> "grpc.RpcMethodHandler[bytes, bytes]":
         async def answer(raw: bytes, context: Context) -> None:
             try:
-                handler = await door.admitted(name, CallerInfo(context))
+                handler = await kv_authorizer.admitted(name, CallerInfo(context))
                 # Close the generator before reporting an error, as the client may not be reading.
                 found = cast(AsyncGenerator[Message, None], replies(handler)(decode(raw)))
                 async with aclosing(found) as messages:
@@ -228,7 +228,7 @@ def kv_service(door: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler
                 yield kv.PutFileRequest.FromString(raw)
 
         try:
-            handler = await door.admitted("PutFile", CallerInfo(context))
+            handler = await kv_authorizer.admitted("PutFile", CallerInfo(context))
             return (await handler.put_file(requests())).SerializeToString()
         except Exception as error:
             code, text = _said(error)

@@ -44,7 +44,7 @@ class GrpcServer:
         bind: Address | None = None,
         tls: Tls | None = None,
         direct: bool = True,
-        judge: Authorizer | None = None,
+        authorizer: Authorizer | None = None,
         book: AddressBook | None = None,
         close_idle: bool = False,
     ) -> None:
@@ -54,7 +54,7 @@ class GrpcServer:
             address: `host:port` or `unix:path`. Port 0 selects a free port, which `start` returns.
             bind: The address to bind, if it differs from `address`.
             direct: Whether to offer direct connections (`direct.py`).
-            judge: Authorizes peers. If None, every admitted peer is unrestricted.
+            authorizer: Authorizes peers. If None, every admitted peer is unrestricted.
             book: Detects frames that were meant for another node; see `WireServices`.
             close_idle: Whether to close connections that have no stream.
         """
@@ -64,7 +64,7 @@ class GrpcServer:
         self._limits = limits or PortLimits()
         self.work = PortInFlight(self._limits)
         """Counts the calls in flight against the port's limits."""
-        self._wire = WireServices(identity, self.work, tls, judge, book)
+        self._wire = WireServices(identity, self.work, tls, authorizer, book)
         self._kv: KvAuthorizer | None = None
         self._health = health.aio.HealthServicer()
         self._server: grpc.aio.Server | None = None
@@ -93,10 +93,10 @@ class GrpcServer:
         """See `WireServices.check_feeds`."""
         self._wire.check_feeds()
 
-    def serve_kv(self, door: KvAuthorizer) -> None:
+    def serve_kv(self, kv_authorizer: KvAuthorizer) -> None:
         """Enable the typed service of `kv.proto`. This must be called before `start`."""
         assert self._server is None, "services must be added before the port opens"
-        self._kv = door
+        self._kv = kv_authorizer
 
     @property
     def operations(self) -> int:

@@ -165,7 +165,7 @@ class ServerStream:
         handler: CallHandler,
         caller: Caller | None,
         request: wire.Request,
-        asked: bytes,
+        payload: bytes,
         size: int,
     ) -> None:
         """Execute one request in its own task, which continues if the caller disconnects.
@@ -178,9 +178,9 @@ class ServerStream:
         queued = False
         try:
             try:
-                body = await handler(asked)
+                body = await handler(payload)
                 if self.caller is not caller and self.caller is not None:
-                    body = self.caller.still(request.method, asked, body)
+                    body = self.caller.still(request.method, payload, body)
                 if not isinstance(body, bytes) or len(body) > BODY_BYTES_MAX:
                     raise ValueError(
                         f"invalid response: {type(body).__name__} of length {len(body)}"

@@ -41,14 +41,14 @@ class _AdmittedPeer(NamedTuple):
     """A peer whose handshake was accepted."""
 
     hello: wire.Hello
-    partner: PeerInfo
+    peer: PeerInfo
 
 
 class WireServices:
     """The two services of `wire.proto` on one port.
 
     Args:
-        judge: Authorizes peers. If None, every admitted peer is unrestricted.
+        authorizer: Authorizes peers. If None, every admitted peer is unrestricted.
         book: A stream of frames is rejected if this book shows that it was meant for another node.
             Nodes of version 0.3.0 and earlier do not check the server's identity.
     """
@@ -58,18 +58,18 @@ class WireServices:
         identity: Identity,
         work: PortInFlight,
         tls: Tls | None = None,
-        judge: Authorizer | None = None,
+        authorizer: Authorizer | None = None,
         book: AddressBook | None = None,
     ) -> None:
         self._book = book or AddressBook()
-        self._identity, self._work, self._tls, self._judge = identity, work, tls, judge
+        self._identity, self._work, self._tls, self._authorizer = identity, work, tls, authorizer
         self._places = StreamSlots(work)
         self._exchanges: list[ServerStream] = []
         self._readers: list[asyncio.Task[None]] = []
         self._feed_checks: dict[asyncio.Task[None], Callable[[], None]] = {}  # by reader
         self._feed_senders: list[str] = []  # one name for each open stream of frames
         self._refusals: dict[str, None] = {}  # rejection reasons that were already logged
-        self._partners: dict[object, tuple[PeerInfo, float]] = {}
+        self._peers: dict[object, tuple[PeerInfo, float]] = {}
         """The peers that have a call stream open, each with the loop time when it connected."""
         self.direct: DirectPort | None = None
         """The listener for direct connections, or None if they are disabled."""
@@ -121,7 +121,7 @@ class WireServices:
 
     async def _exchange(self, _requests: object, context: Context) -> None:
         met = await self._greeted(context, wire.Requests.FromString)
-        sender, remote = met.hello.sender, met.partner.address
+        sender, remote = met.hello.sender, met.peer.address
         try:
             async with self._places.take(sender, remote, is_direct=met.hello.direct) as place:
                 await self._answer_calls(context, met, place)
@@ -131,53 +131,53 @@ class WireServices:
     async def _answer_calls(self, context: Context, met: _AdmittedPeer, place: StreamSlot) -> None:
         async with self._way(context, met.hello, lambda hello: wire.Answers(hello=hello)) as way:
             own: Mapping[str, CallHandler] = {}
-            if self._judge is not None:
-                own = self._judge.own(met.partner, self._partners.values())
+            if self._authorizer is not None:
+                own = self._authorizer.own(met.peer, self._peers.values())
             exchange = ServerStream(way, self.call_handlers, self._work, own)
             self._exchanges.append(exchange)
-            self._partners[exchange] = met.partner, asyncio.get_running_loop().time()
+            self._peers[exchange] = met.peer, asyncio.get_running_loop().time()
 
-            def judge() -> None:
-                if self._judge is not None:
-                    exchange.caller = self._judge.caller(met.partner)
+            def authorize() -> None:
+                if self._authorizer is not None:
+                    exchange.caller = self._authorizer.caller(met.peer)
 
             try:
                 read = partial(place.read, exchange.read)
-                await self._until_closed(context, met.partner, read, judge)
+                await self._until_closed(context, met.peer, read, authorize)
             finally:
                 self._exchanges.remove(exchange)
-                del self._partners[exchange]
+                del self._peers[exchange]
 
     async def _feed(self, _frames: object, context: Context) -> None:
         met = await self._greeted(context, wire.Frames.FromString)
         own = Peer(self._identity.name, self.address)
         if reason := self._book.mismatch(met.hello.target, own):
-            self._log_refusal(met.partner.address, reason)
+            self._log_refusal(met.peer.address, reason)
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, reason)
 
-        def judge() -> None:
+        def authorize() -> None:
             if reason := self._book.mismatch(met.hello.target, own):
                 raise Refused("FAILED_PRECONDITION", reason)
-            if self._judge is not None:
-                self._judge.caller(met.partner)
+            if self._authorizer is not None:
+                self._authorizer.caller(met.peer)
 
         async with self._way(context, met.hello, lambda hello: hello) as way:
-            hear = partial(self._hear, met.partner.sender)
+            hear = partial(self._hear, met.peer.sender)
             read = partial(way.each, hear)
             self._feed_senders.append(met.hello.sender)
             try:
-                await self._until_closed(context, met.partner, read, judge, feed=True)
+                await self._until_closed(context, met.peer, read, authorize, feed=True)
             finally:
                 self._feed_senders.remove(met.hello.sender)
 
     @asynccontextmanager
     async def _way(
-        self, context: Context, partner: wire.Hello, wrap: Callable[[wire.Hello], Message]
+        self, context: Context, peer: wire.Hello, wrap: Callable[[wire.Hello], Message]
     ) -> AsyncIterator[Messages]:
         """Respond to a peer's handshake, and yield the direct or gRPC path for its messages."""
-        hello = self._identity.hello(partner.sender)
+        hello = self._identity.hello(peer.sender)
         hello.address = self.address
-        offer, wanted = None, partner.direct and self._dialled_here(partner.target)
+        offer, wanted = None, peer.direct and self._dialled_here(peer.target)
         if wanted and self.direct is not None and self.direct.has_room:
             offer = self.direct.offer()
             hello.direct_port, hello.direct_key = offer.number, offer.key
@@ -255,13 +255,13 @@ class WireServices:
         if reason:
             self._log_refusal(context.peer(), reason)
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, reason)
-        return _AdmittedPeer(first.hello, await self._judged(context, first.hello))
+        return _AdmittedPeer(first.hello, await self._authenticate(context, first.hello))
 
-    async def _judged(self, context: Context, hello: wire.Hello) -> PeerInfo:
+    async def _authenticate(self, context: Context, hello: wire.Hello) -> PeerInfo:
         """Authenticate the sender of `hello`, and abort the stream if it may not use this port."""
         if len(hello.credential) > CREDENTIAL_BYTES_MAX:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "the credential is too long")
-        partner = PeerInfo(
+        peer = PeerInfo(
             hello.sender,
             hello.target,
             min(hello.version, PROTOCOL_VERSION),
@@ -269,14 +269,14 @@ class WireServices:
             names_of(context.auth_context()),
             context.peer(),
         )
-        if self._judge is not None:
+        if self._authorizer is not None:
             try:
-                await self._judge.meet(partner)
-                self._judge.caller(partner)
+                await self._authorizer.meet(peer)
+                self._authorizer.caller(peer)
             except Refused as refused:
-                self._log_refusal(partner.address, refused.message)
+                self._log_refusal(peer.address, refused.message)
                 await _refuse(context, refused)
-        return partner
+        return peer
 
     def _log_refusal(self, peer: str, reason: str) -> None:
         """Log why a peer was rejected, once per reason, because the peer keeps reconnecting."""
@@ -290,9 +290,9 @@ class WireServices:
     async def _until_closed(
         self,
         context: Context,
-        partner: PeerInfo,
+        peer: PeerInfo,
         read: Callable[[], Coroutine[Any, Any, None]],
-        judge: Callable[[], None],
+        authorize: Callable[[], None],
         *,
         feed: bool = False,
     ) -> None:
@@ -301,12 +301,13 @@ class WireServices:
         Reading also stops when this port closes.
 
         Args:
-            judge: Called first, and again whenever peers are reauthorized. It raises `Refused` to
+            authorize: Called first, and again whenever peers are reauthorized. It raises `Refused`
+            to
                 close the stream.
-            feed: Whether `check_feeds` also calls `judge`.
+            feed: Whether `check_feeds` also calls `authorize`.
         """
         try:
-            judge()
+            authorize()
         except Refused as refusal:
             await _refuse(context, refusal)
         refused: Refused | None = None
@@ -315,12 +316,12 @@ class WireServices:
         def again() -> None:
             nonlocal refused
             try:
-                judge()
+                authorize()
             except Refused as error:
                 refused = error
                 reader.cancel()
 
-        end_of_listening = self._judge.listen(again) if self._judge is not None else None
+        end_of_listening = self._authorizer.listen(again) if self._authorizer is not None else None
         self._readers.append(reader)
         if feed:
             self._feed_checks[reader] = again
@@ -334,15 +335,15 @@ class WireServices:
             reader.cancel()
             await asyncio.gather(reader, return_exceptions=True)
         if refused is not None:
-            self._log_refusal(partner.address, refused.message)
+            self._log_refusal(peer.address, refused.message)
             await _refuse(context, refused)
         error = None if reader.cancelled() else reader.exception()
         if isinstance(error, Violation | DecodeError):
             reason = str(error) if isinstance(error, Violation) else "malformed message"
-            log.warning("disconnected %s (%.64r): %s", partner.address, partner.sender, reason)
+            log.warning("disconnected %s (%.64r): %s", peer.address, peer.sender, reason)
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, reason)
         elif error is not None and not isinstance(error, LOST):
-            await _refuse(context, internal_error(f"the stream from {partner.address}", error))
+            await _refuse(context, internal_error(f"the stream from {peer.address}", error))
 
 
 async def _refuse(context: Context, refused: Refused) -> NoReturn:

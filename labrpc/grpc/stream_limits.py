@@ -60,7 +60,7 @@ class StreamSlots:
             elif sender == CLIENT:
                 self._first.setdefault(remote, place)
                 await self._make_room()
-            with self._work.partner(sender):
+            with self._work.connection(sender):
                 yield place
         finally:
             self._additional.pop(place, None)

@@ -28,19 +28,19 @@ class TlsPort:
 
     Args:
         make: Creates the protocol for a connection, which is notified after the handshake.
-        strangers_max: The limit on connections that have not completed their handshake. Further
+        handshakes_max: The limit on connections that have not completed their handshake. Further
             connections are closed immediately.
     """
 
     def __init__(
-        self, make: Callable[[], asyncio.Protocol], tls: ssl.SSLContext, *, strangers_max: int
+        self, make: Callable[[], asyncio.Protocol], tls: ssl.SSLContext, *, handshakes_max: int
     ) -> None:
-        self._make, self._tls, self._strangers_max = make, tls, strangers_max
+        self._make, self._tls, self._handshakes_max = make, tls, handshakes_max
         self._sockets: list[socket.socket] = []
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._greeting = asyncio.Lock()
         self._connect = asyncio.get_running_loop().connect_accepted_socket
-        self.strangers = 0
+        self.handshakes = 0
 
     async def open(self, host: str | None, port: int, *, backlog: int = 100) -> None:
         """Listen on all addresses of `host` (None for this machine), or raise `OSError`."""
@@ -78,26 +78,26 @@ class TlsPort:
         loop = asyncio.get_running_loop()
         while True:
             try:
-                stranger, _ = await loop.sock_accept(listening)
+                accepted, _ = await loop.sock_accept(listening)
             except OSError:  # out of file descriptors, or the peer has already disconnected
                 await asyncio.sleep(1.0)
                 continue
-            if self.strangers >= self._strangers_max:
-                stranger.close()
+            if self.handshakes >= self._handshakes_max:
+                accepted.close()
                 continue
-            self.strangers += 1
-            self._begin(self._meet(stranger))
+            self.handshakes += 1
+            self._begin(self._meet(accepted))
 
-    async def _meet(self, stranger: socket.socket) -> None:
+    async def _meet(self, accepted: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         try:
-            stranger.setblocking(False)
+            accepted.setblocking(False)
             async with asyncio.timeout(HANDSHAKE_SECONDS):
-                await _readable(stranger)
+                await _readable(accepted)
                 async with self._greeting:
                     handshake = loop.create_task(
                         self._connect(
-                            self._make, stranger, ssl=self._tls,
+                            self._make, accepted, ssl=self._tls,
                             ssl_handshake_timeout=HANDSHAKE_SECONDS,
                         )
                     )  # fmt: skip
@@ -107,9 +107,9 @@ class TlsPort:
                 await handshake
         except (OSError, TimeoutError):  # SSLError is an OSError
             with contextlib.suppress(OSError):
-                stranger.close()
+                accepted.close()
         finally:
-            self.strangers -= 1
+            self.handshakes -= 1
 
 
 def _note_failure(handshake: "asyncio.Task[object]") -> None:
@@ -118,7 +118,7 @@ def _note_failure(handshake: "asyncio.Task[object]") -> None:
         log.debug("a TLS handshake failed: %s", error)
 
 
-async def _readable(stranger: socket.socket) -> None:
+async def _readable(accepted: socket.socket) -> None:
     """Wait until the peer has sent data or closed the connection."""
     loop = asyncio.get_running_loop()
     there: asyncio.Future[None] = loop.create_future()
@@ -127,8 +127,8 @@ async def _readable(stranger: socket.socket) -> None:
         if not there.done():
             there.set_result(None)
 
-    loop.add_reader(stranger, said)
+    loop.add_reader(accepted, said)
     try:
         await there
     finally:
-        loop.remove_reader(stranger)
+        loop.remove_reader(accepted)

@@ -60,7 +60,7 @@ class _Volume:
     def __init__(self) -> None:
         self.base: dict[bytes, bytes] = {}
         self.journal: list[_Journaled] = []
-        self.spoilt: dict[bytes, None] = {}  # rows with an invalid checksum
+        self.corrupted: dict[bytes, None] = {}  # rows with an invalid checksum
 
     def fold(self) -> None:
         """Merge the durable prefix of the journal into the base."""
@@ -144,8 +144,8 @@ class SimDrive:
         # Unflushed rows are lost with the process that wrote them, even without a crash.
         volume.base, volume.journal = volume.image(), []
         opened = self._disks[name] = SimDisk(self, name, volume)
-        if volume.spoilt:
-            opened.make_unreadable(volume.spoilt)
+        if volume.corrupted:
+            opened.make_unreadable(volume.corrupted)
         return opened
 
     def slot(self, name: str) -> "SimSlot":
@@ -214,9 +214,9 @@ class SimDrive:
 
     # Silent corruption while the node is down
 
-    def spoil(self, name: str, key: bytes) -> None:
+    def corrupt_row(self, name: str, key: bytes) -> None:
         """Corrupt a row so that its checksum is invalid and reading it fails."""
-        self._volumes[name].spoilt[key] = None
+        self._volumes[name].corrupted[key] = None
 
     def wipe(self, name: str) -> None:
         """Delete a whole map or record."""
@@ -386,7 +386,7 @@ class SimDisk:
     """One process's handle to a map on its drive. It implements `Disk`."""
 
     takes_late_rows = True  # but encodes them immediately, so that observers see bytes
-    relief: "asyncio.Future[None] | None" = None  # no backpressure unless a test sets this
+    backpressure: "asyncio.Future[None] | None" = None  # no backpressure unless a test sets this
 
     def __init__(self, drive: SimDrive, name: str, volume: _Volume) -> None:
         self._drive, self._name, self._volume = drive, name, volume
@@ -491,16 +491,18 @@ class SimDisk:
     def put_visible(self, batch: Sequence[Write]) -> None:
         self._rows.put(batch)
 
-    def make_unreadable(self, spoilt: dict[bytes, None] | None) -> None:
-        """Make reads of these rows, or of any row if `spoilt` is None, stop the node."""
-        self._rows = UnreadableRows(self._rows, spoilt, partial(self._drive.unreadable, self._name))
+    def make_unreadable(self, corrupted: dict[bytes, None] | None) -> None:
+        """Make reads of these rows, or of any row if `corrupted` is None, stop the node."""
+        self._rows = UnreadableRows(
+            self._rows, corrupted, partial(self._drive.unreadable, self._name)
+        )
 
     def make_readable(self) -> None:
         """Cancel an injected failure of all reads. Corrupt rows remain unreadable."""
         if isinstance(self._rows, UnreadableRows) and self._rows.of_any:
             self._rows = self._rows.readable()
-            if self._volume.spoilt:
-                self.make_unreadable(self._volume.spoilt)
+            if self._volume.corrupted:
+                self.make_unreadable(self._volume.corrupted)
 
     # One sync at a time
 

@@ -48,7 +48,7 @@ REORDERED_DELAYS_MS: Final = 2000
 DEAD_POLL_SECONDS: Final = 0.1
 
 
-class Fate(NamedTuple):
+class CallFaults(NamedTuple):
     """Extra delays and duplicates for a call, beyond the faults of the labs' network."""
 
     arrivals: tuple[float, ...] = (0.0,)
@@ -111,8 +111,8 @@ class LabNetwork:
         """Whether calls to an unreachable server take up to 7 s to fail."""
         self.long_reordering = False
         self.watches: list[CallWatch] = []
-        self.fates: Callable[[Hashable, str], Fate] | None = None
-        """An optional function that chooses a call's `Fate` from its endpoint and method."""
+        self.call_faults: Callable[[Hashable, str], CallFaults] | None = None
+        """An optional function that chooses a call's `CallFaults` from its endpoint and method."""
         self._rng = rng
         self._loop = asyncio.get_running_loop()
         self._cleaned_up = False
@@ -203,10 +203,10 @@ class LabNetwork:
             if self._rng.randrange(1000) < LOST_IN_1000:
                 self._loop.call_later(delay, _settle, future, None)
                 return future
-        if self.fates is None:
+        if self.call_faults is None:
             self._loop.call_later(delay, running.dispatch, method, body)
             return future
-        (first, *again), running.answer_late = self.fates(end.name, method)
+        (first, *again), running.answer_late = self.call_faults(end.name, method)
         self._loop.call_later(delay + first, self._arrive, running, method, body)
         for late in again:
             self._loop.call_later(delay + late, self._arrive_again, server_name, method, body)

@@ -126,7 +126,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._timers_set = 0
         # Ordered by deadline, then by creation. Tuples are used because they are compared in C.
         self._timers: list[tuple[float, int, Any]] = []
-        self._standing: dict[str, list[asyncio.Handle]] = {}
+        self._held_back: dict[str, list[asyncio.Handle]] = {}
         self._rates: dict[str, float] = {}
         self.set_task_factory(self._make_task)  # type: ignore[arg-type]
         self.set_exception_handler(self._note_failure)
@@ -143,14 +143,14 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     def pause(self, process: str) -> None:
         """Suspend all callbacks of a process, as SIGSTOP does. Its clock keeps running."""
-        self._standing.setdefault(process, [])
+        self._held_back.setdefault(process, [])
 
     def resume(self, process: str) -> None:
         """Resume a process, and run its suspended callbacks in order."""
-        self._ready.extend(self._standing.pop(process, ()))
+        self._ready.extend(self._held_back.pop(process, ()))
 
     def is_paused(self, process: str) -> bool:
-        return process in self._standing
+        return process in self._held_back
 
     def skew(self, rates: Mapping[str, float]) -> None:
         """Set the clock rates of processes. A rate above 1 makes a clock run fast.
@@ -186,7 +186,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         Each iteration runs the ready callbacks, and callbacks that they schedule run in the next
         one. When none is ready, the clock jumps to the next timer.
         """
-        ready, pop, standing = self._ready, heapq.heappop, self._standing
+        ready, pop, held_back = self._ready, heapq.heappop, self._held_back
         popleft = ready.popleft
         due = self._now + RESOLUTION_SECONDS
         turns_without_time = 0
@@ -209,7 +209,7 @@ class VirtualLoop(base_events.BaseEventLoop):
                     ready.append(timer)
             for _ in range(len(ready)):
                 handle = popleft()
-                if handle._cancelled or (standing and self._stands(handle)):
+                if handle._cancelled or (held_back and self._hold_back(handle)):
                     continue
                 self.events += 1
                 try:  # as `Handle._run` does
@@ -239,9 +239,9 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._now = timers[0][0]
         return True
 
-    def _stands(self, handle: Any) -> bool:
+    def _hold_back(self, handle: Any) -> bool:
         """Hold back a handle if its process is paused, and return whether it was held back."""
-        held = self._standing.get(handle._context.get(PROCESS, ""))
+        held = self._held_back.get(handle._context.get(PROCESS, ""))
         if held is None:
             return False
         held.append(handle)
@@ -375,7 +375,7 @@ class VirtualLoop(base_events.BaseEventLoop):
             ) from cause
 
     def _cancel_the_rest(self) -> None:
-        for process in list(self._standing):
+        for process in list(self._held_back):
             self.resume(process)  # otherwise its tasks would never see the cancellation
         if rest := self.tasks():
             for task in rest:

@@ -102,8 +102,17 @@ class _Link:
     """One direction between two processes."""
 
     __slots__ = (
-        "_least", "_long", "_loss", "_random", "_span", "cut", "faults", "own_faults", "rng",
-        "spoils", "stalled",
+        "_least",
+        "_long",
+        "_loss",
+        "_random",
+        "_span",
+        "cut",
+        "faults",
+        "has_faults",
+        "own_faults",
+        "rng",
+        "stalled",
     )  # fmt: skip
 
     def __init__(self, rng: Random, faults: Faults) -> None:
@@ -119,7 +128,7 @@ class _Link:
         self._least = faults.delay_seconds_min
         self._span = faults.delay_seconds_max - faults.delay_seconds_min
         self._long, self._loss = faults.long_delay, faults.loss
-        self.spoils = bool(
+        self.has_faults = bool(
             faults.truncation or faults.corruption or faults.reordering or faults.duplication
         )
         """Whether frames may be truncated, corrupted, reordered or duplicated."""
@@ -306,7 +315,7 @@ class SimTransport:
         self._peer_down: PeerDownHandler | None = None
         self._channels: dict[tuple[Address, bool], SimChannel] = {}
         self._answering: dict[asyncio.Task[None], None] = {}
-        self._asked: dict[_Call, None] = {}  # incoming calls, in flight or being handled
+        self._incoming: dict[_Call, None] = {}  # incoming calls, in flight or being handled
         self._asking: dict[_Call, None] = {}  # outgoing calls
 
     # The Transport interface
@@ -437,12 +446,12 @@ class SimTransport:
     def _break_connections(self) -> None:
         for channel in self._channels.values():
             channel.disconnected()
-        for call in list(self._asked):
+        for call in list(self._incoming):
             call.broken()
         for call in list(self._asking):
             call.fail(Unknown(f"{self.address} has stopped"))
 
-    def asked(self, call: "_Call") -> None:
+    def handle_request(self, call: "_Call") -> None:
         """Handle an incoming request."""
         handler = self._handlers.get(call.method)
         if handler is None:
@@ -471,10 +480,10 @@ class SimTransport:
         call.respond(outcome)
 
     def expect(self, call: "_Call") -> None:
-        self._asked[call] = None
+        self._incoming[call] = None
 
     def settle(self, call: "_Call") -> None:
-        self._asked.pop(call, None)
+        self._incoming.pop(call, None)
 
 
 class _Call:
@@ -522,7 +531,7 @@ class _Call:
     def _arrive(self) -> None:
         assert self._server is not None
         if self._server.alive:
-            self._server.asked(self)
+            self._server.handle_request(self)
 
     def respond(self, outcome: bytes | RpcError) -> None:
         """Send the response back to the caller."""
@@ -576,7 +585,7 @@ class SimChannel:
         self._free_at = 0.0  # when the queued frames will have been transmitted
         self._last_arrival = 0.0
         self._refuses_until = 0.0  # the time of the next connection attempt
-        self._life = 0  # connection counter, which identifies frames of a broken connection
+        self._epoch = 0  # connection counter, which identifies frames of a broken connection
         self._waiting: list[asyncio.Future[None]] = []
 
     @property
@@ -609,7 +618,7 @@ class SimChannel:
             self._depart(frame, target, self._free_at)
         else:
             self._queued_bytes += size
-            self._loop.call_at(self._free_at, self._left, frame, target, self._free_at, self._life)
+            self._loop.call_at(self._free_at, self._left, frame, target, self._free_at, self._epoch)
         return True
 
     async def drained(self) -> None:
@@ -631,13 +640,13 @@ class SimChannel:
 
     def disconnected(self) -> None:
         """Discard the queue and wake its waiters, because the connection broke."""
-        self._life += 1
+        self._epoch += 1
         self._queued_bytes = 0
         self._free_at = 0.0
         self._wake()
 
-    def _left(self, frame: bytes, target: SimTransport | None, departs: float, life: int) -> None:
-        if life == self._life:
+    def _left(self, frame: bytes, target: SimTransport | None, departs: float, epoch: int) -> None:
+        if epoch == self._epoch:
             self._leave(len(frame))
             self._depart(frame, target, departs)
 
@@ -662,8 +671,8 @@ class SimChannel:
         if link.loses():
             network.counts.lost += 1
             return
-        if link.spoils:
-            self._spoil(frame, target, arrives)
+        if link.has_faults:
+            self._inject_faults(frame, target, arrives)
             return
         if arrives < self._last_arrival:
             arrives = self._last_arrival
@@ -672,7 +681,7 @@ class SimChannel:
         context = None if target is None else target.context
         self._loop.call_at(arrives, self._arrive, frame, target, context=context)
 
-    def _spoil(self, frame: bytes, target: SimTransport | None, arrives: float) -> None:
+    def _inject_faults(self, frame: bytes, target: SimTransport | None, arrives: float) -> None:
         """Truncate, corrupt, delay or duplicate a frame according to the link's faults."""
         link = self._link
         faults, rng = link.faults, link.rng

@@ -11,8 +11,8 @@ Write = tuple[bytes, bytes | None]
 class SortedRows:
     """Rows in key order, which are shared with snapshots and copied on write."""
 
-    _drawers: dict[bytes, list[int]] | None = None  # see `weigh`; None until it is called
-    _drawer_bytes = 0
+    _totals: dict[bytes, list[int]] | None = None  # see `weigh`; None until it is called
+    _prefix_bytes = 0
 
     def __init__(self, rows: dict[bytes, bytes]) -> None:
         self._rows = rows
@@ -41,24 +41,24 @@ class SortedRows:
         a row. The first call scans all rows. After that, each write updates the totals, so frequent
         calls cost time proportional to the changes instead of the data.
         """
-        if self._drawers is None or self._drawer_bytes != prefix_bytes:
-            self._drawers, self._drawer_bytes = {}, prefix_bytes
+        if self._totals is None or self._prefix_bytes != prefix_bytes:
+            self._totals, self._prefix_bytes = {}, prefix_bytes
             for key, row in self._rows.items():
                 self._weighs(key, 1, len(key) + len(row))
-        return self._drawers
+        return self._totals
 
     def _weighs(self, key: bytes, rows: int, size: int) -> None:
         """Add `rows` and `size` to the totals for this key's prefix."""
-        drawers, prefix = self._drawers, key[: self._drawer_bytes]
-        assert drawers is not None
-        drawer = drawers.get(prefix)
-        if drawer is None:
-            drawers[prefix] = [rows, size]
+        totals, prefix = self._totals, key[: self._prefix_bytes]
+        assert totals is not None
+        total = totals.get(prefix)
+        if total is None:
+            totals[prefix] = [rows, size]
         else:
-            drawer[0] += rows
-            drawer[1] += size
-            if not drawer[0]:
-                del drawers[prefix]
+            total[0] += rows
+            total[1] += size
+            if not total[0]:
+                del totals[prefix]
 
     def all(self) -> Sequence[tuple[bytes, bytes]]:
         """Return all current rows in no particular order."""
@@ -67,7 +67,7 @@ class SortedRows:
     def put(self, batch: Sequence[Write]) -> None:
         if self._shared:
             self._rows, self._keys, self._shared = dict(self._rows), list(self._keys), False
-        rows, keys, size, weighed = self._rows, self._keys, self.size, self._drawers is not None
+        rows, keys, size, weighed = self._rows, self._keys, self.size, self._totals is not None
         for key, value in batch:
             before = rows.get(key)
             if value is None:
@@ -99,18 +99,21 @@ class SortedRows:
 
 
 class UnreadableRows(SortedRows):
-    """Rows that stop the node when one in `spoilt` is read, or any row if `spoilt` is None."""
+    """Rows that stop the node when one in `corrupted` is read. None stands for all rows."""
 
     def __init__(
-        self, rows: SortedRows, spoilt: dict[bytes, None] | None, fail: Callable[[bytes], NoReturn]
+        self,
+        rows: SortedRows,
+        corrupted: dict[bytes, None] | None,
+        fail: Callable[[bytes], NoReturn],
     ) -> None:
         self._rows, self._keys, self._shared = rows._rows, rows._keys, rows._shared
         self.size = rows.size
-        self._drawers, self._drawer_bytes = rows._drawers, rows._drawer_bytes
-        self._spoilt, self._fail = spoilt, fail
+        self._totals, self._prefix_bytes = rows._totals, rows._prefix_bytes
+        self._corrupted, self._fail = corrupted, fail
 
     def get(self, key: bytes) -> bytes | None:
-        if self._spoilt is None or key in self._spoilt:
+        if self._corrupted is None or key in self._corrupted:
             self._fail(key)
         return super().get(key)
 
@@ -121,30 +124,30 @@ class UnreadableRows(SortedRows):
 
     def _checked(self, rows: list[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         for key, value in rows:
-            if self._spoilt is None or key in self._spoilt:
+            if self._corrupted is None or key in self._corrupted:
                 self._fail(key)
             yield key, value
 
     def put(self, batch: Sequence[Write]) -> None:
         super().put(batch)
         for key, _ in batch:
-            if self._spoilt is not None:
-                self._spoilt.pop(key, None)
+            if self._corrupted is not None:
+                self._corrupted.pop(key, None)
 
     def share(self) -> "SortedRows":
         view = object.__new__(UnreadableRows)
         view._rows, view._keys, view.size = self._rows, self._keys, self.size
         view._shared = self._shared = True
-        view._spoilt, view._fail = self._spoilt, self._fail
+        view._corrupted, view._fail = self._corrupted, self._fail
         return view
 
     @property
     def of_any(self) -> bool:
-        return self._spoilt is None
+        return self._corrupted is None
 
     def readable(self) -> SortedRows:
         rows = object.__new__(SortedRows)
         rows._rows, rows._keys, rows._shared = self._rows, self._keys, self._shared
         rows.size = self.size
-        rows._drawers, rows._drawer_bytes = self._drawers, self._drawer_bytes
+        rows._totals, rows._prefix_bytes = self._totals, self._prefix_bytes
         return rows

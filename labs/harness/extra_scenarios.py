@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final
 
-from labrpc.sim.labnet import Fate
+from labrpc.sim.labnet import CallFaults
 from labs.harness.edition import LabFailure
 from labs.harness.raft_cluster import RaftCluster
 
@@ -26,29 +26,29 @@ TRIES_MAX: Final = 20
 REST_SECONDS: Final = 3.0
 """The delay between the last fault and the final check, in which late messages still arrive."""
 
-Fates = Callable[[Random, bool], Fate]
+FaultChooser = Callable[[Random, bool], CallFaults]
 """Chooses the fate of an RPC from an RNG and whether the caller is the leader."""
 
 
-def late_votes(rng: Random, leads: bool) -> Fate:
+def late_votes(rng: Random, leads: bool) -> CallFaults:
     """Delay RequestVote replies by up to a few election timeouts."""
-    return Fate(answer=0.0 if leads or rng.random() < 0.3 else rng.uniform(0.1, 1.6))
+    return CallFaults(answer=0.0 if leads or rng.random() < 0.3 else rng.uniform(0.1, 1.6))
 
 
-def late_appends(rng: Random, leads: bool) -> Fate:
+def late_appends(rng: Random, leads: bool) -> CallFaults:
     """Delay replies to a leader, which may be leading a later term when they arrive."""
-    return Fate(answer=rng.uniform(0.1, 2.0) if leads and rng.random() < 0.5 else 0.0)
+    return CallFaults(answer=rng.uniform(0.1, 2.0) if leads and rng.random() < 0.5 else 0.0)
 
 
-def old_requests(rng: Random, leads: bool) -> Fate:
+def old_requests(rng: Random, leads: bool) -> CallFaults:
     """Delay requests, so that newer ones from the same server or another leader overtake them."""
-    return Fate(arrivals=(rng.uniform(0.05, 1.5) if rng.random() < 0.25 else 0.0,))
+    return CallFaults(arrivals=(rng.uniform(0.05, 1.5) if rng.random() < 0.25 else 0.0,))
 
 
-def duplicate_requests(rng: Random, leads: bool) -> Fate:
+def duplicate_requests(rng: Random, leads: bool) -> CallFaults:
     """Deliver some requests twice."""
     again = rng.uniform(0.0, 1.5)
-    return Fate(arrivals=(0.0, again) if rng.random() < 0.5 else (0.0,))
+    return CallFaults(arrivals=(0.0, again) if rng.random() < 0.5 else (0.0,))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,7 +64,7 @@ class FaultPlan:
     """The probability that the latest leader is put in the minority partition."""
     commands: float = 0.1
     """The probability that a leader is given a command each time it is polled."""
-    fates: Fates | None = None
+    call_faults: FaultChooser | None = None
 
 
 class LeaderChecker:
@@ -94,43 +94,43 @@ class LeaderChecker:
         return leading
 
 
-async def run_with_faults(cluster: RaftCluster, trouble: FaultPlan) -> None:
+async def run_with_faults(cluster: RaftCluster, plan: FaultPlan) -> None:
     """Inject faults while checking the leaders, then heal the cluster and require agreement.
 
     Raises:
         LabFailure: An invariant was violated, or the servers do not agree after healing.
     """
     rng, loop, watch = cluster.rng, asyncio.get_running_loop(), LeaderChecker(cluster)
-    fates = trouble.fates
-    if fates is not None:
-        cluster.set_fates(lambda _, leads: fates(rng, leads))
+    call_faults = plan.call_faults
+    if call_faults is not None:
+        cluster.set_call_faults(lambda _, leads: call_faults(rng, leads))
     command = 0
-    until = loop.time() + trouble.seconds
+    until = loop.time() + plan.seconds
     change_at = 0.0
     while loop.time() < until:
         for i in watch.look():
-            if rng.random() < trouble.commands:
+            if rng.random() < plan.commands:
                 command += 1
                 cluster.server(i).start(command)
         if loop.time() >= change_at:
-            change_at = loop.time() + rng.uniform(*trouble.pause)
-            await _change(cluster, trouble, watch.look())
+            change_at = loop.time() + rng.uniform(*plan.pause)
+            await _change(cluster, plan, watch.look())
         await asyncio.sleep(LOOK_SECONDS)
     await heal_and_check(cluster)
     watch.look()
 
 
-async def _change(cluster: RaftCluster, trouble: FaultPlan, leading: list[int]) -> None:
+async def _change(cluster: RaftCluster, plan: FaultPlan, leading: list[int]) -> None:
     """Possibly crash or restart a server, and partition off a random minority."""
     rng, count = cluster.rng, cluster.count
     fewer = (count - 1) // 2
     down = [i for i in range(count) if cluster.servers[i] is None]
     if down and (len(down) == fewer or rng.random() < 0.5):
         await cluster.start(down[0])
-    elif rng.random() < trouble.crash:
+    elif rng.random() < plan.crash:
         cluster.crash(rng.randrange(count))
     side = rng.sample(range(count), rng.randint(0, fewer))
-    if leading and side and leading[-1] not in side and rng.random() < trouble.leaders:
+    if leading and side and leading[-1] not in side and rng.random() < plan.leaders:
         side[0] = leading[-1]
     cluster.partition(side)
 
@@ -141,7 +141,7 @@ async def heal_and_check(cluster: RaftCluster) -> None:
     Raises:
         LabFailure: The servers do not reach agreement.
     """
-    cluster.set_fates(None)
+    cluster.set_call_faults(None)
     cluster.set_reliable(True)
     for i in range(cluster.count):
         if cluster.servers[i] is None:
@@ -166,14 +166,14 @@ async def crashes_in_elections(cluster: RaftCluster) -> None:
     rng, loop, watch = cluster.rng, asyncio.get_running_loop(), LeaderChecker(cluster)
     back: dict[int, float] = {}
 
-    def fates(source: int, leads: bool) -> Fate:
+    def call_faults(source: int, leads: bool) -> CallFaults:
         if not leads and not back:
             victim = rng.choice([i for i in range(cluster.count) if i != source])
             back[victim] = loop.time() + rng.uniform(0.002, 0.03)
-        return Fate(arrivals=(rng.choice([0.0, rng.uniform(0.02, 0.5)]),))
+        return CallFaults(arrivals=(rng.choice([0.0, rng.uniform(0.02, 0.5)]),))
 
     until, cut_at = loop.time() + 25.0, 0.0
-    cluster.set_fates(fates)
+    cluster.set_call_faults(call_faults)
     while loop.time() < until:
         leading = watch.look()
         for victim in [one for one, at in back.items() if at <= loop.time()]:
@@ -203,14 +203,14 @@ async def late_acknowledgement(cluster: RaftCluster) -> None:
     await cluster.one("begin", cluster.count, retry=True)
     second, *others = [i for i in range(cluster.count) if i != first]
     began = loop.time()
-    cluster.set_fates(
-        lambda source, leads: Fate(answer=HELD_SECONDS if source == first and leads else 0.0)
+    cluster.set_call_faults(
+        lambda source, leads: CallFaults(answer=HELD_SECONDS if source == first and leads else 0.0)
     )
     cluster.partition([first, second])
     for number in range(6):
         cluster.server(first).start(f"replaced {number}")
     await asyncio.sleep(0.5)
-    cluster.set_fates(None)
+    cluster.set_call_faults(None)
     await cluster.one("kept", len(others), retry=True)
     cluster.partition([])
     await cluster.one("everybody has it", cluster.count, retry=True)
@@ -259,10 +259,10 @@ async def stale_candidate(cluster: RaftCluster) -> None:
         cluster.partition([stale])
         for number in range(3):
             await cluster.one(f"{round_}.{number}", cluster.count - 1, retry=True)
-        again = Fate(arrivals=tuple(0.12 * copy for copy in range(8)))
-        cluster.set_fates(
+        again = CallFaults(arrivals=tuple(0.12 * copy for copy in range(8)))
+        cluster.set_call_faults(
             lambda source, leads, stale=stale, again=again: (  # type: ignore[misc]
-                again if source == stale and not leads else Fate()
+                again if source == stale and not leads else CallFaults()
             )
         )
         cluster.partition([await cluster.check_one_leader()])
@@ -273,5 +273,5 @@ async def stale_candidate(cluster: RaftCluster) -> None:
                 f"no new leader for 10 s: server {stale} cannot win an election, but its "
                 "RequestVote RPCs keep the others from starting one"
             ) from failure
-        cluster.set_fates(None)
+        cluster.set_call_faults(None)
         cluster.partition([])

@@ -182,24 +182,24 @@ class StringsClient:
             await self._clerk.get(key)
 
 
-async def many_strings(cluster: KvCluster, trouble: FaultOptions) -> None:
+async def many_strings(cluster: KvCluster, plan: FaultOptions) -> None:
     """Run the 2024 GenericTest."""
     checker = cluster.strings()
     for _ in range(ITERATIONS):
-        clients = Clients(trouble.clients, STRINGS_WORK_SECONDS_MAX)
-        clerks = [cluster.strings() for _ in range(trouble.clients)]
+        clients = Clients(plan.clients, STRINGS_WORK_SECONDS_MAX)
+        clerks = [cluster.strings() for _ in range(plan.clients)]
         bodies = [
             StringsClient(
                 number,
                 clerk,
                 Random(cluster.rng.random()),
-                keys=trouble.clients if trouble.random_keys else 0,
+                keys=plan.clients if plan.random_keys else 0,
                 old_values=False,
             ).run(clients)
             for number, clerk in enumerate(clerks)
         ]
         running = asyncio.gather(*bodies)
-        partitioner = Partitioner(cluster) if trouble.partitions else None
+        partitioner = Partitioner(cluster) if plan.partitions else None
         await asyncio.sleep(STRINGS_SECONDS)
         clients.stopped = True
         # The clients' last calls are in flight while the network heals and while all servers are
@@ -207,14 +207,14 @@ async def many_strings(cluster: KvCluster, trouble: FaultOptions) -> None:
         # the restart must be applied only once.
         if partitioner is not None:
             await partitioner.stop()
-        if trouble.crash:
+        if plan.crash:
             await restart_all(cluster)
         written = await running
         for clerk in clerks:
             await cluster.delete(clerk)
         for number, count in enumerate(written):
             value = await checker.get(str(number))
-            if not trouble.random_keys:
+            if not plan.random_keys:
                 check_elements(number, value, count)
         cluster.check_sizes()
 
@@ -373,26 +373,26 @@ async def check_puts(
         raise LabFailure(f"clients counted {puts}, but {key!r} is at version {found.version}")
 
 
-async def many_versioned(cluster: KvCluster, trouble: FaultOptions) -> None:
+async def many_versioned(cluster: KvCluster, plan: FaultOptions) -> None:
     """Run the 2025 GenericTest."""
-    keys = [f"k{number}" for number in range(RANDOM_KEYS)] if trouble.random_keys else ["k"]
+    keys = [f"k{number}" for number in range(RANDOM_KEYS)] if plan.random_keys else ["k"]
     checker = cluster.versioned()
     total = PutCounts()
-    reliable = cluster.network.reliable and not trouble.crash and not trouble.partitions
+    reliable = cluster.network.reliable and not plan.crash and not plan.partitions
     for _ in range(ITERATIONS):
         asking = spawn_putters(
             cluster.versioned,
             cluster.delete,
-            trouble.clients,
+            plan.clients,
             keys,
             cluster.rng,
-            VERSIONED_SECONDS + (PARTITIONS_SECONDS if trouble.partitions else 0.0),
+            VERSIONED_SECONDS + (PARTITIONS_SECONDS if plan.partitions else 0.0),
         )
-        total = total.plus(await _under(cluster, trouble.partitions, asking))
-        if not trouble.random_keys:
+        total = total.plus(await _under(cluster, plan.partitions, asking))
+        if not plan.random_keys:
             await check_puts(checker, "k", total, reliable=reliable)
         cluster.check_linearizable()
-        if trouble.crash:
+        if plan.crash:
             await restart_all(cluster)
         cluster.check_sizes()
 

@@ -19,7 +19,7 @@ import msgpack
 
 from labrpc.sim.chance import Chance
 from labrpc.sim.disk import SimDrive
-from labrpc.sim.labnet import Fate, LabEnd, LabNetwork, LabServer
+from labrpc.sim.labnet import CallFaults, LabEnd, LabNetwork, LabServer
 from labs.harness.cluster_tracer import ClusterTracer, route_of
 from labs.harness.edition import Edition, LabFailure, Tester
 from labs.harness.run_stats import note_operations
@@ -243,25 +243,25 @@ class RaftCluster(Tester):
     def set_long_reordering(self, long_reordering: bool) -> None:
         self._network.long_reordering = long_reordering
 
-    def set_fates(self, fates: Callable[[int, bool], Fate] | None) -> None:
+    def set_call_faults(self, call_faults: Callable[[int, bool], CallFaults] | None) -> None:
         """Override how the lab network delays and duplicates RPCs.
 
         Args:
-            fates: Chooses an RPC's fate from the caller's number and whether it is the leader. None
+            call_faults: Chooses an RPC's faults from the caller's number and whether it leads. None
                 restores the default behavior.
         """
-        if fates is None:
-            self._network.fates = None
+        if call_faults is None:
+            self._network.call_faults = None
             return
 
-        def fate(end: Hashable, method: str) -> Fate:
+        def faults_of(end: Hashable, method: str) -> CallFaults:
             way = route_of(end)
             server = None if way is None else self.servers[way[0]]
             if way is None or server is None:
-                return Fate()
-            return fates(way[0], server.get_state()[1])
+                return CallFaults()
+            return call_faults(way[0], server.get_state()[1])
 
-        self._network.fates = fate
+        self._network.call_faults = faults_of
 
     @property
     def rpc_total(self) -> int:

@@ -40,7 +40,7 @@ class Watcher(Protocol):
 
     def machine(self, name: str, inner: StateMachine) -> StateMachine: ...
 
-    def courier(self, name: str, inner: Sender) -> Sender: ...
+    def sender(self, name: str, inner: Sender) -> Sender: ...
 
     def started(self, name: str, replica: Replica) -> None: ...
 
@@ -56,12 +56,12 @@ class LabNode:
         gid: GroupId,
         host: Host,
         store: LogStore,
-        courier: CallSender,
+        sender: CallSender,
         watcher: Watcher | None,
     ) -> None:
         self.name, self.gid, self.host = name, gid, host
         self.dead = False
-        self._store, self._courier, self._watcher = store, courier, watcher
+        self._store, self._sender, self._watcher = store, sender, watcher
 
     @classmethod
     async def open(
@@ -100,23 +100,23 @@ class LabNode:
             record = ReplicaRecord(gid, uuid, ReplicaId(me + 1), incarnation=rng.getrandbits(62))
             await store.create_replica(record, born)
 
-        def deliver(parcel: Any, address: str) -> None:
-            host.deliver(parcel, address)
+        def deliver(envelope: Any, address: str) -> None:
+            host.deliver(envelope, address)
 
-        courier = CallSender(dict(zip(everybody, peers, strict=True)), codec, deliver)
+        sender = CallSender(dict(zip(everybody, peers, strict=True)), codec, deliver)
         host = Host(
             node=NodeId(name),
             address=name,
             log_store=store,
             data_disk=drive.disk(DATA),
-            courier=watcher.courier(name, courier) if watcher is not None else courier,
+            sender=watcher.sender(name, sender) if watcher is not None else sender,
             codec=codec,
             config=config,
             rng=rng,
             boot=store.boot,
             compaction=compaction or CompactionConfig(),
         )
-        return cls(name, gid, host, store, courier, watcher)
+        return cls(name, gid, host, store, sender, watcher)
 
     async def start(self, machine: StateMachine) -> Replica:
         """Load and start the replica, with `machine` as its state machine."""
@@ -130,7 +130,7 @@ class LabNode:
     @property
     def handlers(self) -> dict[str, Handler]:
         """The RPC handlers for this server's peers, by method name."""
-        return {METHOD: self._courier.handle}
+        return {METHOD: self._sender.handle}
 
     def persist_bytes(self) -> int:
         """Return the size of the hard state and the log entries, without framing."""
@@ -143,7 +143,7 @@ class LabNode:
         self.dead = True
         self.host.stop("killed")
         self._store.abandon()
-        self._courier.close()
+        self._sender.close()
         if self._watcher is not None:
             self._watcher.stopped(self.name)
 

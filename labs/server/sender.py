@@ -84,21 +84,21 @@ class CallSender:
 
     # Outgoing messages
 
-    def post(self, address: str, parcel: Envelope) -> None:
+    def post(self, address: str, envelope: Envelope) -> None:
         """Send a message as the reply to a pending request, or queue it for the next `flush`."""
-        if isinstance(parcel.content, ANSWER_KINDS):
-            waiting = self._waiting.get((address, type(parcel.content)))
+        if isinstance(envelope.content, ANSWER_KINDS):
+            waiting = self._waiting.get((address, type(envelope.content)))
             if waiting:
                 number, _, answer = waiting.popleft()
                 if not answer.done():
-                    answer.set_result(number + self._codec.pack([parcel]))
+                    answer.set_result(number + self._codec.pack([envelope]))
                 return
-        self._outgoing.append((address, parcel))
+        self._outgoing.append((address, envelope))
 
     def flush(self) -> None:
         outgoing, self._outgoing = self._outgoing, []
-        for address, parcel in outgoing:
-            self._ask(address, parcel, calls=1)
+        for address, envelope in outgoing:
+            self._ask(address, envelope, calls=1)
 
     def close(self) -> None:
         """Stop sending. Pending incoming requests never get a reply."""
@@ -109,18 +109,18 @@ class CallSender:
                 request.answer.cancel()
         self._waiting = {}
 
-    def _ask(self, address: str, parcel: Envelope, calls: int) -> None:
+    def _ask(self, address: str, envelope: Envelope, calls: int) -> None:
         if self._closed:
             return
         self._requests += 1
         number = self._requests.to_bytes(NUMBER_BYTES, "big")
-        asked = self._ends[address].call(METHOD, number + self._codec.pack([parcel]))
-        asked.add_done_callback(partial(self._answered, address, parcel, number, calls))
+        asked = self._ends[address].call(METHOD, number + self._codec.pack([envelope]))
+        asked.add_done_callback(partial(self._answered, address, envelope, number, calls))
 
     def _answered(
         self,
         address: str,
-        parcel: Envelope,
+        envelope: Envelope,
         number: bytes,
         calls: int,
         asked: "asyncio.Future[bytes | None]",
@@ -129,8 +129,8 @@ class CallSender:
         if self._closed:
             return
         if body is None:
-            if isinstance(parcel.content, SnapshotChunk) and calls < CHUNK_CALLS_MAX:
-                self._ask(address, parcel, calls + 1)
+            if isinstance(envelope.content, SnapshotChunk) and calls < CHUNK_CALLS_MAX:
+                self._ask(address, envelope, calls + 1)
             return
         assert body[:NUMBER_BYTES] == number, "a reply must carry the number of its request"
         if len(body) > NUMBER_BYTES:
@@ -144,10 +144,10 @@ class CallSender:
         if self._closed:
             return number
         frame = self._codec.unpack(body[NUMBER_BYTES:])
-        (parcel,) = frame.parcels
-        kind = ANSWERS.get(type(parcel.content))
+        (envelope,) = frame.envelopes
+        kind = ANSWERS.get(type(envelope.content))
         if kind is None:
-            self._deliver(parcel, frame.address)
+            self._deliver(envelope, frame.address)
             return number
         waiting = self._waiting.setdefault((frame.address, kind), deque())
         now = self._loop.time()
@@ -157,10 +157,10 @@ class CallSender:
                 forgotten.answer.set_result(forgotten.number)
         answer: asyncio.Future[bytes] = self._loop.create_future()
         waiting.append(_Waiting(number, now, answer))
-        self._deliver(parcel, frame.address)
+        self._deliver(envelope, frame.address)
         return answer
 
     def _unpack(self, body: bytes) -> None:
         frame = self._codec.unpack(body[NUMBER_BYTES:])
-        for parcel in frame.parcels:
-            self._deliver(parcel, frame.address)
+        for envelope in frame.envelopes:
+            self._deliver(envelope, frame.address)

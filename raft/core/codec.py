@@ -156,7 +156,11 @@ def encode_message(message: AnyMessage) -> tuple[Any, ...]:
         case AppendReply(source, target, term, match_, rejected, hint):
             return (FORMAT, 4, source, target, term, match_, rejected, hint[0], hint[1])
         case Heartbeat():
-            return (FORMAT, HEARTBEAT, *(message if message.told else message[:BEAT_NUMBERS]))
+            return (
+                FORMAT,
+                HEARTBEAT,
+                *(message if message.read_context else message[:BEAT_NUMBERS]),
+            )
         case HeartbeatReply():
             said = message if message.question else message[:BEAT_NUMBERS]
             return (FORMAT, HEARTBEAT_REPLY, *said)
@@ -285,17 +289,19 @@ def decode_beat(fields: Sequence[Any]) -> Heartbeat | HeartbeatReply | None:
 
 def _heartbeat(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> Heartbeat:
     """Decode a heartbeat that confirms a piggybacked read. `decode_beat` handles the others."""
-    commit, token, asks, told, at = _array(rest, 5, "heartbeat")
+    commit, token, asks, read_context, at = _array(rest, 5, "heartbeat")
     commit_index, number = Index(_number(commit, "commit")), _number(token, "token")
-    told_at = Index(_number(at, "index"))
-    return Heartbeat(s, t, term, commit_index, number, _flag(asks), _context(told), told_at)
+    read_index = Index(_number(at, "index"))
+    return Heartbeat(
+        s, t, term, commit_index, number, _flag(asks), _context(read_context), read_index
+    )
 
 
 def _heartbeat_reply(s: ReplicaId, t: ReplicaId, term: Term, rest: Sequence[Any]) -> HeartbeatReply:
     """Decode a reply that carries a piggybacked read. `decode_beat` handles the others."""
-    token, last, asked, question = _array(rest, 4, "heartbeat reply")
+    token, last, was_requested, question = _array(rest, 4, "heartbeat reply")
     number, durable = _number(token, "token"), Index(_number(last, "last"))
-    return HeartbeatReply(s, t, term, number, durable, _flag(asked), _context(question))
+    return HeartbeatReply(s, t, term, number, durable, _flag(was_requested), _context(question))
 
 
 def _install_snapshot(

@@ -67,7 +67,7 @@ class FollowerDiskWait:
 
     def waited(self, durable: Index, last: Index, now: float) -> float:
         """Like `LeaderDiskWait.waited`, with `durable` as stored on a quorum of followers."""
-        faded = self._longest * 0.5 ** ((now - self._at) / HALF_LIFE_SECONDS)
+        decayed = self._longest * 0.5 ** ((now - self._at) / HALF_LIFE_SECONDS)
         waited = min(self._disk.waited(durable, last, now), self._seconds_max)
-        self._longest, self._at = max(faded, waited), now
+        self._longest, self._at = max(decayed, waited), now
         return self._longest

@@ -39,7 +39,7 @@ class Candidacy:
 
         A voter that already granted its vote grants it again.
         """
-        for voter in state.electorate.everyone:
+        for voter in state.voter_config.everyone:
             if voter != state.id and voter not in self.votes:
                 last = state.log.last
                 request = RequestVote(state.id, voter, state.term, last, False, self.transfer)
@@ -57,7 +57,7 @@ class Candidacy:
             self.votes[reply.source] = True
         else:
             self.votes.setdefault(reply.source, reply.granted)
-        return state.electorate.tally(self.votes)
+        return state.voter_config.tally(self.votes)
 
 
 def request_votes(state: State, *, pre: bool, transfer: bool) -> None:
@@ -67,7 +67,7 @@ def request_votes(state: State, *, pre: bool, transfer: bool) -> None:
     durable, like every other vote. A pre-vote is not binding and needs no disk write.
     """
     term = Term(state.term + 1) if pre else state.term
-    for voter in state.electorate.everyone:
+    for voter in state.voter_config.everyone:
         if voter != state.id:
             request = RequestVote(state.id, voter, term, state.log.last, pre, transfer)
             state.messages.append(request)

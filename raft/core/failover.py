@@ -79,7 +79,7 @@ class Failover:
         """Return the earliest time for a pre-vote that lets another candidate finish first."""
         return now + (len(self._ahead) + 1) * self._turn
 
-    def yields_to(self, rival: RequestVote, last: EntryId) -> bool:
+    def yields_to(self, competitor: RequestVote, last: EntryId) -> bool:
         """Return whether to abandon this replica's pre-vote after granting the rival's.
 
         On a slow network two pre-votes can cross. If both succeeded, the votes would split. The
@@ -88,4 +88,4 @@ class Failover:
         Args:
             last: The last entry of this replica's log.
         """
-        return rival.last != last or rival.source in self._ahead
+        return competitor.last != last or competitor.source in self._ahead

@@ -76,8 +76,8 @@ class Heartbeat(NamedTuple):
         token: The number of the heartbeat round, which the reply echoes. 0 means no round.
         asks: Whether reads are waiting for the reply. If not, the follower may delay the reply by
             up to one heartbeat interval to batch it with other messages.
-        told: The context of a piggybacked read that is now confirmed, or empty.
-        told_at: The read index for `told`.
+        read_context: The context of a piggybacked read that is now confirmed, or empty.
+        read_index: The read index for `read_context`.
     """
 
     source: ReplicaId
@@ -86,8 +86,8 @@ class Heartbeat(NamedTuple):
     commit: Index = Index(0)
     token: int = 0
     asks: bool = False
-    told: bytes = b""
-    told_at: Index = Index(0)
+    read_context: bytes = b""
+    read_index: Index = Index(0)
 
 
 class HeartbeatReply(NamedTuple):
@@ -96,7 +96,7 @@ class HeartbeatReply(NamedTuple):
     Attributes:
         last: The follower's last durable index. If it is below an index that the follower
             acknowledged in this term, the follower has lost data and the leader stops counting it.
-        asked: The heartbeat's `asks` flag.
+        was_requested: The heartbeat's `asks` flag.
         question: The context of a piggybacked read, or empty. The sender never reuses a context for
             another read. A later heartbeat returns the read index.
     """
@@ -106,7 +106,7 @@ class HeartbeatReply(NamedTuple):
     term: Term
     token: int = 0
     last: Index = Index(0)
-    asked: bool = False
+    was_requested: bool = False
     question: bytes = b""
 
 

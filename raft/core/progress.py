@@ -51,10 +51,31 @@ class Progress:
 
     __slots__ = (
         "__dict__",
-        "bare", "caught_up", "flight_bytes", "flights", "heard", "id", "lost", "match", "next",
-        "question", "question_at", "question_round", "recheck", "recheck_prev", "removed_at",
-        "round_began", "round_target", "sampled_match", "sampled_round", "sending",
-        "staged_round", "token", "told_round", "waiting", "waiting_round",
+        "bare",
+        "caught_up",
+        "flight_bytes",
+        "flights",
+        "heard",
+        "id",
+        "lost",
+        "match",
+        "next",
+        "question",
+        "question_at",
+        "question_round",
+        "recheck",
+        "recheck_prev",
+        "removal_round",
+        "removed_at",
+        "round_began",
+        "round_target",
+        "sampled_match",
+        "sampled_round",
+        "sending",
+        "staged_round",
+        "token",
+        "waiting",
+        "waiting_round",
     )  # fmt: skip
 
     def __init__(self, replica: ReplicaId, next_: Index, now: float) -> None:
@@ -76,7 +97,7 @@ class Progress:
         self.sampled_round = 0  # a reply to this round or a later one is checked for lost data
         self.sampled_match = Index(0)  # the match index before `sampled_round` started
         self.removed_at: Index | None = None
-        self.told_round = 0  # the round that told the follower that `removed_at` is committed
+        self.removal_round = 0  # the round that told the follower that `removed_at` is committed
         self.question = b""  # the piggybacked read context from the last heartbeat reply
         self.question_round = 0  # a round that started after `question` arrived, or 0
         self.question_at = Index(0)  # the commit index when `question_round` started
@@ -130,7 +151,7 @@ class Progress:
         self.waiting = True
         self.waiting_round = heartbeat_round
 
-    def flown(self, flight: InflightAppend) -> None:
+    def record_sent(self, flight: InflightAppend) -> None:
         """Record that entries up to `flight.last` were sent in the REPLICATE state."""
         self.flights.append(flight)
         self.flight_bytes += flight.size
@@ -140,15 +161,15 @@ class Progress:
         """Record an acknowledgment up to `match`, and return whether the match index rose."""
         while self.flights and self.flights[0].last <= match:
             self.flight_bytes -= self.flights.popleft().size
-        news = match > self.match
-        if news:
+        advanced = match > self.match
+        if advanced:
             self.match = match
         # A delayed stale-term rejection looks like a match of 0, and says nothing about the log.
         if self.sending is ProgressState.PROBE and match >= self.next - 1:
             self.become_replicate()
         elif self.next <= self.match:
             self.next = Index(self.match + 1)
-        return news
+        return advanced
 
     def expects_rejection(self, prev: Index) -> bool:
         """Return whether an append with this `prev` is in flight, so that a rejection is current.

@@ -83,11 +83,13 @@ class Raft(RaftStatus):
         applied: The state machine's applied index. It must be within the log or at its start.
         rng: This replica's RNG, used for election timeouts.
         now: The event loop's time, in seconds.
-        patience: The election timeout shared by the node's replicas, or None to use only `rng`.
+        shared_timeout: The election timeout shared by the node's replicas, or None to use only
+        `rng`.
     """
 
     __slots__ = (
-        "__dict__", "_candidacy", "_forwarded", "_install", "_now", "_told_hard_state", "dropped",
+        "__dict__", "_candidacy", "_forwarded", "_install", "_now", "_reported_hard_state",
+        "dropped",
     )  # fmt: skip
 
     def __init__(
@@ -100,7 +102,7 @@ class Raft(RaftStatus):
         applied: Index,
         rng: Random,
         now: float,
-        patience: SharedElectionTimeout | None = None,
+        shared_timeout: SharedElectionTimeout | None = None,
     ) -> None:
         super().__init__(
             State(
@@ -110,17 +112,17 @@ class Raft(RaftStatus):
                 hard_state=hard_state,
                 applied=applied,
                 rng=rng,
-                patience=patience,
+                shared_timeout=shared_timeout,
             )
         )
-        self._told_hard_state = hard_state
+        self._reported_hard_state = hard_state
         self._install: SnapshotMeta | None = None  # accepted, but not yet in a `Ready`
         self._candidacy: Candidacy | None = None
         self._forwarded = ForwardedReads(self._state)
         self.dropped: Counter[str] = Counter()  # counts invalid messages by reason
         self._now = now  # the latest time passed in by the driver
         self._state.restart_election_timer(now)
-        if self._state.electorate.everyone == (id,):
+        if self._state.voter_config.everyone == (id,):
             self._state.election_at = now  # a sole voter campaigns immediately
 
     # Timers
@@ -293,8 +295,8 @@ class Raft(RaftStatus):
         self._hear(heartbeat.source, now)
         self._forwarded.ask_again(now)
         state = self._state
-        if heartbeat.told:
-            self._forwarded.told(heartbeat.told, heartbeat.told_at)
+        if heartbeat.read_context:
+            self._forwarded.on_heartbeat_result(heartbeat.read_context, heartbeat.read_index)
         if state.installing is not None:
             return  # a reply would describe a log that is being replaced
         if heartbeat.commit <= state.log.last.index:  # otherwise this log has lost entries
@@ -303,7 +305,7 @@ class Raft(RaftStatus):
 
     def _reply(self, beat: Heartbeat) -> HeartbeatReply:
         state, durable = self._state, self._state.log.durable
-        question = self._forwarded.patient
+        question = self._forwarded.piggybacked
         said = (state.id, beat.source, state.term, beat.token, durable, beat.asks, question)
         return tuple.__new__(HeartbeatReply, said)  # three times as fast as the constructor
 
@@ -335,19 +337,20 @@ class Raft(RaftStatus):
         """
         return self._leader.propose(data) if self._leader is not None else None
 
-    def read_index(self, context: bytes, *, patient: bool = False) -> None:
+    def read_index(self, context: bytes, *, piggybacked: bool = False) -> None:
         """Request the index for a linearizable read. The result arrives as a `ReadState`.
 
         Args:
             context: Identifies the request. This replica must never reuse it, even after a restart.
-            patient: On a follower, piggyback the request and its result on regular heartbeats. Only
+            piggybacked: On a follower, piggyback the request and its result on regular heartbeats.
+            Only
                 one such request can be pending, so a new one causes the previous one to be
                 rejected.
         """
         if self._leader is not None:
             self._leader.read(Read(context, self._state.id))
-        elif patient:
-            self._forwarded.ask_patiently(context)
+        elif piggybacked:
+            self._forwarded.piggyback_read(context)
         else:
             self._forwarded.ask(context, self._now)
 
@@ -421,7 +424,7 @@ class Raft(RaftStatus):
         state = self._state
         return not (
             state.commit > state.emitted
-            or (state.term, state.vote) != self._told_hard_state
+            or (state.term, state.vote) != self._reported_hard_state
             or state.messages
             or state.early
             or state.reads
@@ -440,9 +443,9 @@ class Raft(RaftStatus):
             self._leader.flush()
         committed = state.take_committed() if state.commit > state.emitted else ()
         hard_state: HardState | None = None
-        told = self._told_hard_state
-        if state.term != told.term or state.vote != told.vote:
-            hard_state = self._told_hard_state = HardState(state.term, state.vote)
+        reported = self._reported_hard_state
+        if state.term != reported.term or state.vote != reported.vote:
+            hard_state = self._reported_hard_state = HardState(state.term, state.vote)
         if not (committed or hard_state or state.has_effects or state.log.has_unsaved):
             return NOTHING
         install, self._install = self._install, None

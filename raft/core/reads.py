@@ -22,7 +22,7 @@ The argument also holds if the voters changed after the request was sent. Voters
 a joint membership, which both the old and the new voters must commit. Any later leader would
 therefore have needed the vote of this leader or that follower, in either the old or the new set.
 
-**Piggybacked reads** (`patient` in the code) need no extra messages. The follower attaches the
+**Piggybacked reads** need no extra messages. The follower attaches the
 request to its heartbeat replies until a heartbeat returns the read index. The leader returns it
 only after a quorum has acknowledged a round that started after the request arrived, so the same
 proof applies. Followers use this to track their staleness at almost no cost
@@ -119,36 +119,36 @@ class ForwardedReads:
     """Reads that a follower has forwarded to its leader. They fail if the leader changes.
 
     Attributes:
-        patient: The context of the piggybacked read to attach to heartbeat replies, or empty.
+        piggybacked: The context of the piggybacked read to attach to heartbeat replies, or empty.
     """
 
-    __slots__ = ("__dict__", "_asked", "_state", "patient")
+    __slots__ = ("__dict__", "_requested_at", "_state", "piggybacked")
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._asked: dict[bytes, float] = {}  # context -> time of the last request
-        self.patient = b""
+        self._requested_at: dict[bytes, float] = {}  # context -> time of the last request
+        self.piggybacked = b""
 
     @property
     def waits(self) -> bool:
         """Whether any `ReadRequest` is unanswered. Piggybacked reads do not count."""
-        return bool(self._asked)
+        return bool(self._requested_at)
 
     def ask(self, context: bytes, now: float) -> None:
         """Forward a read to the leader. Reject it if there is no leader or too many are pending."""
         state = self._state
-        full = len(self._asked) >= state.config.reads_waiting_max
+        full = len(self._requested_at) >= state.config.reads_waiting_max
         if state.leader == NO_REPLICA or full:
             state.reads.append(ReadState(context, Index(0)))
             return
-        self._asked[context] = now
+        self._requested_at[context] = now
         state.messages.append(ReadRequest(state.id, state.leader, state.term, context))
 
-    def ask_patiently(self, context: bytes) -> None:
+    def piggyback_read(self, context: bytes) -> None:
         """Piggyback a read on heartbeat replies, and reject the previous piggybacked read."""
-        if self.patient:
-            self._state.reads.append(ReadState(self.patient, Index(0)))
-        self.patient = context
+        if self.piggybacked:
+            self._state.reads.append(ReadState(self.piggybacked, Index(0)))
+        self.piggybacked = context
         if self._state.leader == NO_REPLICA:
             self.refuse_all()
 
@@ -158,21 +158,21 @@ class ForwardedReads:
         Duplicates are safe, because either reply is confirmed after the read arrived.
         """
         state = self._state
-        for context, asked_at in self._asked.items():
-            if asked_at <= now - RETRY_HEARTBEATS * state.config.heartbeat_seconds:
-                self._asked[context] = now
+        for context, requested_at in self._requested_at.items():
+            if requested_at <= now - RETRY_HEARTBEATS * state.config.heartbeat_seconds:
+                self._requested_at[context] = now
                 state.messages.append(ReadRequest(state.id, state.leader, state.term, context))
 
     def answered(self, reply: ReadReply) -> None:
         """Handle the leader's reply. Duplicate and unsolicited replies are ignored."""
-        if reply.context in self._asked:
-            del self._asked[reply.context]
+        if reply.context in self._requested_at:
+            del self._requested_at[reply.context]
             self._confirmed(reply.context, reply.index)
 
-    def told(self, context: bytes, index: Index) -> None:
+    def on_heartbeat_result(self, context: bytes, index: Index) -> None:
         """Handle the result of a piggybacked read, as delivered by a heartbeat."""
-        if context == self.patient:
-            self.patient = b""
+        if context == self.piggybacked:
+            self.piggybacked = b""
             self._confirmed(context, index)
 
     def _confirmed(self, context: bytes, index: Index) -> None:
@@ -188,9 +188,9 @@ class ForwardedReads:
 
     def refuse_all(self) -> None:
         """Reject all forwarded reads, because the leader has changed or is unknown."""
-        for context in (*self._asked, *([self.patient] if self.patient else ())):
+        for context in (*self._requested_at, *([self.piggybacked] if self.piggybacked else ())):
             self._state.reads.append(ReadState(context, Index(0)))
-        self._asked, self.patient = {}, b""
+        self._requested_at, self.piggybacked = {}, b""
 
 
 def answer(state: State, read: Read, index: Index) -> None:

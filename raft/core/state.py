@@ -55,10 +55,33 @@ class State:
 
     __slots__ = (
         "__dict__",
-        "_counted", "_electorate", "_is_counted", "_unapplied", "_unapplied_bytes", "agreed",
-        "applied", "commit", "config", "early", "election_at", "emitted", "failover", "heard_at",
-        "id", "installing", "leader", "log", "messages", "patience", "reads", "rng", "role",
-        "send_snapshot", "slow_disk_at", "term", "vote",
+        "_counted",
+        "_is_counted",
+        "_unapplied",
+        "_unapplied_bytes",
+        "_voter_config",
+        "agreed",
+        "applied",
+        "commit",
+        "config",
+        "early",
+        "election_at",
+        "emitted",
+        "failover",
+        "heard_at",
+        "id",
+        "installing",
+        "leader",
+        "log",
+        "messages",
+        "reads",
+        "rng",
+        "role",
+        "send_snapshot",
+        "shared_timeout",
+        "slow_disk_at",
+        "term",
+        "vote",
     )  # fmt: skip
 
     def __init__(
@@ -70,13 +93,13 @@ class State:
         hard_state: HardState,
         applied: Index,
         rng: Random,
-        patience: SharedElectionTimeout | None = None,
+        shared_timeout: SharedElectionTimeout | None = None,
     ) -> None:
         assert log.start.last.index <= applied <= log.last.index, (
             f"applied index {applied} is outside the log [{log.start.last.index}, {log.last.index}]"
         )
         self.config, self.id, self.log, self.rng = config, id, log, rng
-        self.patience = patience
+        self.shared_timeout = shared_timeout
         self.term, self.vote = hard_state
         assert self.term >= log.last.term, "the log is ahead of the term: hard state was lost"
         self.role = Role.FOLLOWER
@@ -101,18 +124,18 @@ class State:
         self._unapplied: deque[tuple[Index, int]] = deque()  # (last index, bytes) per page
         self._unapplied_bytes = 0
         self._counted: Membership | None = None
-        self._electorate = VoterConfig(())
+        self._voter_config = VoterConfig(())
         self._is_counted = False
 
     @property
-    def electorate(self) -> VoterConfig:
+    def voter_config(self) -> VoterConfig:
         """The voters of the latest membership in the log."""
         membership = self.log.membership
         if membership is not self._counted:
             self._counted = membership
-            self._electorate = VoterConfig.of(membership)
-            self._is_counted = self._electorate.includes(self.id)
-        return self._electorate
+            self._voter_config = VoterConfig.of(membership)
+            self._is_counted = self._voter_config.includes(self.id)
+        return self._voter_config
 
     @property
     def promotable(self) -> bool:
@@ -126,7 +149,7 @@ class State:
         if self.installing is not None:
             return False
         if self.log.membership is not self._counted:
-            _ = self.electorate
+            _ = self.voter_config
         return self._is_counted or self._may_not_be_removed
 
     @property
@@ -142,12 +165,12 @@ class State:
 
         This uses the node's shared timeout (see `election_timeout.py`).
         """
-        if self.patience is None:
+        if self.shared_timeout is None:
             self.restart_election_timer(now)
             return
         config = self.config
         span = config.election_seconds_max - config.election_seconds_min
-        self.election_at = now + config.election_seconds_min + self.patience.share(now) * span
+        self.election_at = now + config.election_seconds_min + self.shared_timeout.share(now) * span
 
     def restart_election_timer(self, now: float) -> None:
         """Reset the election timer with a new random timeout to avoid split votes (section 5.2).
@@ -160,9 +183,9 @@ class State:
         config = self.config
         span = config.election_seconds_max - config.election_seconds_min
         wait = config.election_seconds_min + self.rng.random() * span
-        in_vain = self.term - self.led_term - 1
-        if in_vain > 0 and config.checks_quorum:
-            wait *= min(1 + in_vain / 2, WAIT_FACTOR_MAX)
+        failed_elections = self.term - self.led_term - 1
+        if failed_elections > 0 and config.checks_quorum:
+            wait *= min(1 + failed_elections / 2, WAIT_FACTOR_MAX)
         self.election_at = now + wait
 
     def failover_at(self, now: float) -> Failover | None:

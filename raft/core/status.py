@@ -94,7 +94,7 @@ class RaftStatus:
         them while catching up, and must not conclude that it was removed.
         """
         state = self._state
-        if state.electorate.includes(self.id):
+        if state.voter_config.includes(self.id):
             return False  # the common case
         log = state.log
         membership = log.membership

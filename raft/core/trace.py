@@ -75,13 +75,13 @@ def message_text(message: AnyMessage) -> str:
             if rejected:
                 return f"AppendReply term={term} rejected={rejected} hint={id_text(hint)}"
             return f"AppendReply term={term} match={match_}"
-        case Heartbeat(_, _, term, commit, token, asks, told, at):
-            answer = f" told={context_text(told)} at={at}" if told else ""
+        case Heartbeat(_, _, term, commit, token, asks, read_context, at):
+            answer = f" told={context_text(read_context)} at={at}" if read_context else ""
             return f"Heartbeat term={term} commit={commit} token={token}" + " asks" * asks + answer
-        case HeartbeatReply(_, _, term, token, last, asked, question):
+        case HeartbeatReply(_, _, term, token, last, was_requested, question):
             asking = f" question={context_text(question)}" if question else ""
             beat = f"HeartbeatReply term={term} token={token} last={last}"
-            return beat + " asked" * asked + asking
+            return beat + " asked" * was_requested + asking
         case InstallSnapshot(_, _, term, snapshot):
             return f"InstallSnapshot term={term} {snapshot_text(snapshot)}"
         case TimeoutNow(_, _, term):

@@ -88,9 +88,9 @@ class ReplicaData:
         return self._progress.applied
 
     @property
-    def relief(self) -> "asyncio.Future[None] | None":
+    def backpressure(self) -> "asyncio.Future[None] | None":
         """The disk's backpressure signal. See `raft.ports.Disk`."""
-        return self._disk.relief
+        return self._disk.backpressure
 
     @property
     def membership(self) -> Membership:

@@ -99,8 +99,8 @@ RUN_BATCH_MIN: Final = 100
 BUFFER_BYTES_MAX: Final = 8 * MIB
 """Buffered writes are submitted to LevelDB when they reach this size."""
 BUFFER_BEHIND_MAX: Final = 4 * BUFFER_BYTES_MAX
-"""Backpressure (`relief`) starts when this many bytes are queued for LevelDB, and ends at half as
-many.
+"""Backpressure starts when this many bytes are queued for LevelDB, and ends at
+half as many.
 """
 RANGE_ROWS: Final = 16
 """A range scan has to check every buffered row. If there are more than this, the buffer is
@@ -193,7 +193,7 @@ class LevelDB:
         self._buffer = WriteBuffer()
         self._yields = False
         self._behind = 0  # bytes queued for the writer thread
-        self.relief: asyncio.Future[None] | None = None
+        self.backpressure: asyncio.Future[None] | None = None
         self._reclaimer = Reclaimer(path, self._db, self._worker, self._hand_over, self._job)
         self.space: Final = self._make_space(options)
         """Measures and frees the space of deleted rows."""
@@ -485,8 +485,8 @@ class LevelDB:
         if self._large.used and self._dead_timer is None:  # a file may have become obsolete
             loop = asyncio.get_running_loop()
             self._dead_timer = loop.call_later(DEAD_SECONDS, self._flush_on_timer)
-        if self._behind >= BUFFER_BEHIND_MAX and self.relief is None:
-            self.relief = asyncio.get_running_loop().create_future()
+        if self._behind >= BUFFER_BEHIND_MAX and self.backpressure is None:
+            self.backpressure = asyncio.get_running_loop().create_future()
 
     def _count_rows(self, rows: int) -> None:
         """Track the last time that more than `QUIET_ROWS` were written in `QUIET_SECONDS`."""
@@ -660,9 +660,9 @@ class LevelDB:
                 tell, self.when_large = self.when_large, None
                 tell()
             self._flush_obsolete_files(DEAD_BYTES_MAX)
-        if self.relief is not None and self._behind <= BUFFER_BEHIND_MAX // 2:
-            relief, self.relief = self.relief, None
-            settle(relief, None)
+        if self.backpressure is not None and self._behind <= BUFFER_BEHIND_MAX // 2:
+            backpressure, self.backpressure = self.backpressure, None
+            settle(backpressure, None)
         self._notify_closer()
 
     def _flush_obsolete_files(self, least: int) -> None:
@@ -740,6 +740,6 @@ class LevelDB:
 
     def _fail(self, error: BaseException) -> NoReturn:
         self._failed = error
-        told = failure(self.path, error)
-        self._on_failure(told)
-        raise told from error
+        storage_error = failure(self.path, error)
+        self._on_failure(storage_error)
+        raise storage_error from error

@@ -63,7 +63,7 @@ class Reclaimer:
         self._guarded = guarded
         self._runs = DeleteRuns(self.size)
         self._runs_timer: asyncio.TimerHandle | None = None
-        self._tidier: Worker | None = None
+        self._worker: Worker | None = None
         self._closing = False
         self._reclaiming = False
         self._reclaim_from = 0.0  # the earliest time for the next `reclaim`
@@ -91,8 +91,8 @@ class Reclaimer:
         self._closing = True
         if self._runs_timer is not None:
             self._runs_timer.cancel()
-        if self._tidier is not None:
-            await asyncio.to_thread(self._tidier.stop)
+        if self._worker is not None:
+            await asyncio.to_thread(self._worker.stop)
 
     def _end_runs(self) -> None:
         loop = asyncio.get_running_loop()
@@ -119,9 +119,9 @@ class Reclaimer:
 
     def compaction_worker(self) -> Worker:
         """Return the thread for compactions, which is started on first use."""
-        if self._tidier is None:
-            self._tidier = Worker(f"leveldb-{self._path.name}-tidy")
-        return self._tidier
+        if self._worker is None:
+            self._worker = Worker(f"leveldb-{self._path.name}-tidy")
+        return self._worker
 
     def _compact_piece(self, lo: bytes, hi: bytes) -> None:
         if not self._closing:

@@ -128,7 +128,7 @@ class LogStore:
     def __init__(
         self,
         disk: Disk,
-        keeper: PromiseWriter,
+        promise_writer: PromiseWriter,
         identity: NodeIdentity,
         groups: dict[GroupId, GroupLog],
         write_number: int,
@@ -138,7 +138,7 @@ class LogStore:
         self.boot = boot
         """The number of times this directory has been opened. It is unique to this process."""
         self._disk = disk
-        self._keeper = keeper
+        self._promise_writer = promise_writer
         self._groups = groups
         self._number = write_number
         self._outstanding: dict[asyncio.Future[None], asyncio.Future[None]] = {}
@@ -158,8 +158,8 @@ class LogStore:
             DataUnusable: The disk or the slots already contain a node's data, or remnants of it.
         """
         found = find_promise(slots)
-        lived = found.promise is not None and found.promise.vows
-        if lived or found.whole == 2 or found.damaged == 2 or read_groups(disk):
+        has_promises = found.promise is not None and found.promise.promises
+        if has_promises or found.whole == 2 or found.damaged == 2 or read_groups(disk):
             raise DataUnusable(
                 "the log database or promise file already contains a node's data; nothing was "
                 f"changed. If the node cannot be opened: {START_AGAIN}"
@@ -170,10 +170,10 @@ class LogStore:
             (WRITE_NUMBER_KEY, encode_number(WRITE_NUMBER_KEY, 1)),
         ]
         await disk.sync(rows)
-        keeper = PromiseWriter(slots, identity, found, 1)
+        promise_writer = PromiseWriter(slots, identity, found, 1)
         for _ in slots:
-            await keeper.write_now()
-        return cls(disk, keeper, identity, {}, 1, 1)
+            await promise_writer.write_now()
+        return cls(disk, promise_writer, identity, {}, 1, 1)
 
     @classmethod
     async def open(
@@ -222,9 +222,9 @@ class LogStore:
                 (WRITE_NUMBER_KEY, encode_number(WRITE_NUMBER_KEY, number)),
             ]
         )
-        keeper = _keeper(slots, found, promise.identity, groups, number)
-        await keeper.write_now()
-        return cls(disk, keeper, promise.identity, groups, number, boot)
+        promise_writer = _promise_writer(slots, found, promise.identity, groups, number)
+        await promise_writer.write_now()
+        return cls(disk, promise_writer, promise.identity, groups, number, boot)
 
     async def put_up_sign(self, sign: int = SIGN, flags: int = 0) -> None:
         """Raise the directory's format marker (its *sign*) to at least `sign`, and add `flags`.
@@ -267,11 +267,11 @@ class LogStore:
             # Callbacks remove finished saves from `_outstanding`. Since Python 3.12, `gather` does
             # not yield to the event loop if all of its futures are already done.
             await asyncio.sleep(0)
-        await self._keeper.close()
+        await self._promise_writer.close()
 
     def abandon(self) -> None:
         """Cancel the store's timers without writing anything, as a crash would."""
-        self._keeper.abandon()
+        self._promise_writer.abandon()
 
     # Replicas
 
@@ -338,9 +338,12 @@ class LogStore:
         """
         group = self._groups.pop(gid)
         highest = self._dropped[gid] = max(group.record.replica, self.tombstone(gid))
-        key, grave = group_key(TOMBSTONE, gid), group_key(DROPPED_RANGE, gid)
+        key, tombstone = group_key(TOMBSTONE, gid), group_key(DROPPED_RANGE, gid)
         end = group.tail.last.index + 1
-        rows: list[Write] = [(key, encode_number(key, highest)), (grave, encode_number(grave, end))]
+        rows: list[Write] = [
+            (key, encode_number(key, highest)),
+            (tombstone, encode_number(tombstone, end)),
+        ]
         rows += [(group_key(kind, gid), None) for kind in (REPLICA, HARD_STATE, START, TAIL)]
         self._dropped_ranges[gid] = DroppedLogRange(group.swept, end)
         return self._sync(group, rows, None, dropped=True)
@@ -379,7 +382,7 @@ class LogStore:
             rows.append((group_key(DROPPED_RANGE, gid), None))
         return rows
 
-    async def rebirth(self, record: ReplicaRecord, membership: Membership) -> None:
+    async def recreate_group(self, record: ReplicaRecord, membership: Membership) -> None:
         """Turn a replica into the first member of a new group, keeping its log and state.
 
         This recovers a group that has permanently lost its quorum (`shardkv ctl recover`). The log
@@ -682,26 +685,26 @@ class LogStore:
                 done.set_exception(error)
             return
         if group is None:  # a sweep changes no term or vote
-            self._keeper.synced(save.number)
+            self._promise_writer.synced(save.number)
             del self._outstanding[done]
-            self._keeper.when(0, done)
+            self._promise_writer.when(0, done)
             return
         for entry in save.entries:
             pending = group.pending.get(entry.index)
             if pending is not None and pending[0] is entry:
                 del group.pending[entry.index]
-        self._keeper.synced(save.number)
+        self._promise_writer.synced(save.number)
         if save.hard_state is not None:
-            group.ticket = self._keeper.record_vote(
+            group.ticket = self._promise_writer.record_vote(
                 group.record.gid, group.record.replica, save.hard_state
             )
         elif save.dropped:
-            group.ticket = self._keeper.forget(group.record.gid)
-        if group.ticket <= self._keeper.written:
+            group.ticket = self._promise_writer.forget(group.record.gid)
+        if group.ticket <= self._promise_writer.written:
             del self._outstanding[done]
         else:
             done.add_done_callback(self._settled)
-        self._keeper.when(group.ticket, done)
+        self._promise_writer.when(group.ticket, done)
 
     def _settled(self, done: "asyncio.Future[None]") -> None:
         self._outstanding.pop(done, None)
@@ -742,7 +745,7 @@ def _check_identity(
 
 def _check_promised_votes(disk: Disk, groups: dict[GroupId, GroupLog], promise: Promise) -> None:
     """Check that the log database has not lost any term or vote recorded in the promise."""
-    for gid, replica, vowed in promise.vows:
+    for gid, replica, promised in promise.promises:
         group = groups.get(gid)
         if group is None or group.record.replica != replica:
             if tombstone(disk, gid) >= replica:
@@ -750,29 +753,29 @@ def _check_promised_votes(disk: Disk, groups: dict[GroupId, GroupLog], promise: 
             raise damaged(
                 f"log database, group {gid}",
                 f"replica {replica} is missing, but the promise file records it at term "
-                f"{vowed.term}",
+                f"{promised.term}",
             )
         held = group.hard_state
-        if held.term < vowed.term or (
-            held.term == vowed.term and vowed.vote not in (NO_REPLICA, held.vote)
+        if held.term < promised.term or (
+            held.term == promised.term and promised.vote not in (NO_REPLICA, held.vote)
         ):
             raise damaged(
                 f"log database, group {gid}, term and vote",
                 f"the record has term {held.term}, vote {held.vote}, but the promise file has "
-                f"term {vowed.term}, vote {vowed.vote}",
+                f"term {promised.term}, vote {promised.vote}",
             )
 
 
-def _keeper(
+def _promise_writer(
     slots: Slots,
     found: PromiseSlots,
     identity: NodeIdentity,
     groups: dict[GroupId, GroupLog],
     write_number: int,
 ) -> PromiseWriter:
-    keeper = PromiseWriter(slots, identity, found, write_number)
-    keeper.restore(
+    promise_writer = PromiseWriter(slots, identity, found, write_number)
+    promise_writer.restore(
         ReplicaPromise(gid, groups[gid].record.replica, groups[gid].hard_state)
         for gid in sorted(groups)
     )
-    return keeper
+    return promise_writer

@@ -18,7 +18,7 @@ class MemoryDisk:
     """An ordered map in memory. Writes are complete when the call returns."""
 
     takes_late_rows = True
-    relief: "asyncio.Future[None] | None" = None
+    backpressure: "asyncio.Future[None] | None" = None
 
     def __init__(self) -> None:
         # Invariant: a view or leaf is modified in place only if it is from the current generation.

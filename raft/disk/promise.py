@@ -55,14 +55,14 @@ class Promise(NamedTuple):
     sequence: int  # counts this node's promises, from 1
     identity: NodeIdentity
     write_number: int
-    vows: tuple[ReplicaPromise, ...]
+    promises: tuple[ReplicaPromise, ...]
 
 
 def encode_promise(
-    sequence: int, identity: NodeIdentity, write_number: int, vows: Iterable[bytes]
+    sequence: int, identity: NodeIdentity, write_number: int, promises: Iterable[bytes]
 ) -> bytes:
-    """Encode a promise for a slot. Each of `vows` was encoded when it last changed."""
-    fields = (sequence, *identity, write_number, b"".join(vows))
+    """Encode a promise for a slot. Each of `promises` was encoded when it last changed."""
+    fields = (sequence, *identity, write_number, b"".join(promises))
     body = bytes([FORMAT]) + msgpack.packb(fields)
     return _HEAD.pack(_MAGIC, len(body), crc32(body)) + body
 
@@ -91,13 +91,13 @@ def decode_promise(raw: bytes) -> Promise | None:
             f"{USE_NEWER}"
         )
     try:
-        sequence, cluster, node, write_number, vows = msgpack.unpackb(body[1:])
+        sequence, cluster, node, write_number, promises = msgpack.unpackb(body[1:])
     except (ValueError, msgpack.UnpackException):
         return None
-    types = (type(sequence), type(cluster), type(node), type(write_number), type(vows))
+    types = (type(sequence), type(cluster), type(node), type(write_number), type(promises))
     if types != (int, bytes, str, int, bytes) or len(cluster) != CLUSTER_BYTES:
         return None
-    if len(vows) % _REPLICA_PROMISE.size or not (
+    if len(promises) % _REPLICA_PROMISE.size or not (
         0 < sequence <= NUMBER_MAX and 0 <= write_number <= NUMBER_MAX
     ):
         return None
@@ -107,7 +107,7 @@ def decode_promise(raw: bytes) -> Promise | None:
         write_number,
         tuple(
             ReplicaPromise(GroupId(gid), ReplicaId(replica), HardState(Term(term), ReplicaId(vote)))
-            for gid, replica, term, vote in _REPLICA_PROMISE.iter_unpack(vows)
+            for gid, replica, term, vote in _REPLICA_PROMISE.iter_unpack(promises)
         ),
     )
 
@@ -173,7 +173,7 @@ class PromiseWriter:
         self._named = 0  # the write number in the last promise started
         self._covered = 0  # the write number in the last durable promise
         self._durable = write_number
-        self._vows: dict[GroupId, bytes] = {}
+        self._promises: dict[GroupId, bytes] = {}
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
         self._writing: asyncio.Future[None] | None = None
         self._soon: asyncio.Handle | None = None  # starts a promise without delay
@@ -194,7 +194,7 @@ class PromiseWriter:
 
     def record_vote(self, gid: GroupId, replica: ReplicaId, state: HardState) -> int:
         """Include a durable term and vote in the next promise, and return its ticket."""
-        self._vows[gid] = encode_replica_promise(gid, replica, state)
+        self._promises[gid] = encode_replica_promise(gid, replica, state)
         return self._next()
 
     def forget(self, gid: GroupId) -> int:
@@ -203,13 +203,13 @@ class PromiseWriter:
         Returns:
             The ticket of the first promise without it.
         """
-        self._vows.pop(gid, None)
+        self._promises.pop(gid, None)
         return self._next()
 
-    def restore(self, vows: Iterable[ReplicaPromise]) -> None:
+    def restore(self, promises: Iterable[ReplicaPromise]) -> None:
         """Initialize the terms and votes from the log database at startup."""
-        for vow in vows:
-            self._vows[vow.gid] = encode_replica_promise(*vow)
+        for vow in promises:
+            self._promises[vow.gid] = encode_replica_promise(*vow)
 
     def when(self, ticket: int, done: "asyncio.Future[None]") -> None:
         """Resolve `done` once promise `ticket` is durable. Waiters are resolved in call order."""
@@ -255,7 +255,9 @@ class PromiseWriter:
         self._sequence += 1
         self._slot = 1 - self._slot
         self._named = self._durable
-        record = encode_promise(self._sequence, self._identity, self._named, self._vows.values())
+        record = encode_promise(
+            self._sequence, self._identity, self._named, self._promises.values()
+        )
         self._writing = self._slots[self._slot].write(record)
         self._writing.add_done_callback(self._done)
 

@@ -77,6 +77,6 @@ class FileSlot:
                 os.fsync(self._file)
         except BaseException as error:
             self._failed = error
-            told = failure(self.path, error)
-            self._on_failure(told)
-            raise told from error
+            storage_error = failure(self.path, error)
+            self._on_failure(storage_error)
+            raise storage_error from error

@@ -49,8 +49,8 @@ class Frame(NamedTuple):
 
     node: NodeId
     address: str
-    parcels: list[Envelope]
-    roomy: bool = True
+    envelopes: list[Envelope]
+    has_disk_space: bool = True
     """Whether the sender's disk has free space for client writes."""
 
 
@@ -66,18 +66,18 @@ class FrameCodec:
     def __init__(self, cluster: bytes, node: NodeId, address: str) -> None:
         self._cluster, self._node, self._address = cluster, node, address
         self._packer = msgpack.Packer(use_bin_type=True)
-        self.roomy: Callable[[], bool] = lambda: True
+        self.has_disk_space: Callable[[], bool] = lambda: True
         """Returns whether this node's disk has free space for client writes. Sent in every
         frame.
         """
-        self.frames_packed = self.parcels_packed = 0
+        self.frames_packed = self.envelopes_packed = 0
 
-    def pack(self, parcels: list[Envelope]) -> bytes:
+    def pack(self, envelopes: list[Envelope]) -> bytes:
         self.frames_packed += 1
-        self.parcels_packed += len(parcels)
-        items = [_encode(parcel) for parcel in parcels]
+        self.envelopes_packed += len(envelopes)
+        items = [_encode(envelope) for envelope in envelopes]
         packed: bytes = self._packer.pack(
-            (FORMAT, self._cluster, self._node, self._address, self.roomy(), items)
+            (FORMAT, self._cluster, self._node, self._address, self.has_disk_space(), items)
         )
         return crc32(packed).to_bytes(CHECKSUM_BYTES, "big") + packed
 
@@ -97,17 +97,21 @@ class FrameCodec:
             raise BadMessage(f"not a frame: {type(error).__name__}") from error
         if not isinstance(fields, list) or len(fields) != 6 or fields[0] != FORMAT:
             raise BadMessage(f"not a frame of format {FORMAT}")
-        _, cluster, node, address, roomy, items = fields
+        _, cluster, node, address, has_disk_space, items = fields
         if cluster != self._cluster:
             raise BadMessage("frame of another cluster")
-        if not (type(node) is type(address) is str and type(roomy) is bool and type(items) is list):
+        if not (
+            type(node) is type(address) is str
+            and type(has_disk_space) is bool
+            and type(items) is list
+        ):
             raise BadMessage("frame with a malformed sender")
-        parcels = [_decode(item) for item in items]
-        return tuple.__new__(Frame, (node, address, parcels, roomy))
+        envelopes = [_decode(item) for item in items]
+        return tuple.__new__(Frame, (node, address, envelopes, has_disk_space))
 
 
-def _encode(parcel: Envelope) -> tuple[Any, ...]:
-    gid, uuid, content, traces = parcel
+def _encode(envelope: Envelope) -> tuple[Any, ...]:
+    gid, uuid, content, traces = envelope
     if isinstance(content, SnapshotChunk):
         fields: Any = (*content[:5], encode_snapshot_meta(content.meta), content.data, content.done)
         return (gid, uuid, CHUNK, fields)

@@ -59,7 +59,7 @@ REASONS_MAX: Final = 64
 """Maximum number of distinct reasons for which dropped frames are counted. Beyond it, undecodable
 frames are counted as "malformed".
 """
-ANOTHERS_NAME: Final = "said in another node's name"
+SENDER_MISMATCH: Final = "said in another node's name"
 BEHIND_SECONDS_MAX: Final = 5.0
 """The node transfers its leaderships if backpressure from the data disk has blocked all applies for
 this long.
@@ -117,7 +117,7 @@ class Host:
         address: This node's peer address, recorded in the memberships of groups bootstrapped here.
         log_store: Stores the Raft logs of all groups.
         data_disk: Stores the state machine data of all groups.
-        courier: Sends messages to other nodes.
+        sender: Sends messages to other nodes.
         codec: Decodes frames from other nodes.
         config: The Raft configuration of all groups.
         rng: The RNG for election timeouts.
@@ -131,7 +131,7 @@ class Host:
         address: str,
         log_store: LogStore,
         data_disk: Disk,
-        courier: Sender,
+        sender: Sender,
         codec: FrameCodec,
         config: RaftConfig,
         rng: Random,
@@ -146,12 +146,12 @@ class Host:
         self._places: dict[GroupId, tuple[Membership, dict[ReplicaId, NodeId]]] = {}
         self._log_store = log_store
         self._data_disk = data_disk
-        self._courier = courier
+        self._sender = sender
         self._codec = codec
         self._config = config
         self._compaction = compaction or CompactionConfig()
         self._rng = rng
-        self._patience = SharedElectionTimeout(Random(rng.random()))
+        self._shared_timeout = SharedElectionTimeout(Random(rng.random()))
         self._boot = boot
         self._loop = asyncio.get_running_loop()
         self._due: dict[Replica, None] = {}  # ordered set of replicas with pending work
@@ -205,7 +205,7 @@ class Host:
     @property
     def messages_sent(self) -> int:
         """The total number of messages in the frames counted by `frames_sent`."""
-        return self._codec.parcels_packed
+        return self._codec.envelopes_packed
 
     async def put_up_sign(self, flags: int = 0) -> None:
         """Raise the data directory's format marker. See `LogStore.put_up_sign`."""
@@ -217,9 +217,9 @@ class Host:
         The caller must have generated and persisted `uuid` in response to an explicit command. All
         other members join through the group's own log.
         """
-        founder = Member(ReplicaId(1), self.node, self.address)
-        membership = Membership(voters=(founder,), next_id=ReplicaId(2))
-        record = ReplicaRecord(gid, uuid, founder.id, incarnation)
+        first_member = Member(ReplicaId(1), self.node, self.address)
+        membership = Membership(voters=(first_member,), next_id=ReplicaId(2))
+        record = ReplicaRecord(gid, uuid, first_member.id, incarnation)
         await self._log_store.create_replica(record, SnapshotMeta(membership=membership))
         return record
 
@@ -250,7 +250,7 @@ class Host:
         self._dropping.pop(gid, None)
         self._orphans, self._sweep = True, OrphanSweep(self._data_disk)
 
-    async def rebirth(self, gid: GroupId, uuid: GroupUuid) -> ReplicaRecord:
+    async def recreate_group(self, gid: GroupId, uuid: GroupUuid) -> ReplicaRecord:
         """Make this node's replica the only voter of a recovered group with a new `uuid`.
 
         The caller must first check that the replica is eligible (`shardkv/recovery/service.py`).
@@ -261,9 +261,9 @@ class Host:
         old = replica.record
         id = ReplicaId(replica.core.membership.next_id + IDS_SKIPPED)
         record = ReplicaRecord(gid, uuid, id, old.incarnation)
-        founder = Member(id, self.node, self.address)
-        membership = Membership(voters=(founder,), next_id=ReplicaId(id + 1))
-        await self._log_store.rebirth(record, membership)
+        first_member = Member(id, self.node, self.address)
+        membership = Membership(voters=(first_member,), next_id=ReplicaId(id + 1))
+        await self._log_store.recreate_group(record, membership)
         return record
 
     async def start_replica(
@@ -298,7 +298,7 @@ class Host:
             applied=applied,
             rng=Random(f"{self._rng.random()}/{gid}"),
             now=self._loop.time(),
-            patience=self._patience,
+            shared_timeout=self._shared_timeout,
         )
         replica = Replica(
             saved.record,
@@ -306,7 +306,7 @@ class Host:
             self._log_store,
             data,
             machine,
-            self._courier,
+            self._sender,
             wake=self._wake,
             boot=self._boot,
             tracer=tracer,
@@ -320,11 +320,12 @@ class Host:
 
     # Incoming messages
 
-    def receive(self, data: bytes, speaker: str = "") -> None:
+    def receive(self, data: bytes, authenticated_as: str = "") -> None:
         """Process a frame from a peer node. Invalid input is dropped and counted by reason.
 
         Args:
-            speaker: The sender's authenticated node ID, or "" if it was not authenticated. Messages
+            authenticated_as: The sender's authenticated node ID, or "" if it was not authenticated.
+            Messages
                 that claim to be from another node are dropped, because a forged vote or
                 acknowledgment would count toward a quorum.
         """
@@ -334,27 +335,27 @@ class Host:
             reason = str(error)  # may quote untrusted input
             self.dropped[reason if len(self.dropped) < REASONS_MAX else "malformed"] += 1
             return
-        if speaker and frame.node != speaker:
-            self.dropped[ANOTHERS_NAME] += 1
+        if authenticated_as and frame.node != authenticated_as:
+            self.dropped[SENDER_MISMATCH] += 1
             return
-        if not frame.roomy:
+        if not frame.has_disk_space:
             self._full_nodes[frame.node] = None
         elif self._full_nodes:
             self._full_nodes.pop(frame.node, None)
-        for parcel in frame.parcels:
-            if speaker and not self._may_come_from(parcel, speaker):
-                self.dropped[ANOTHERS_NAME] += 1
+        for envelope in frame.envelopes:
+            if authenticated_as and not self._may_come_from(envelope, authenticated_as):
+                self.dropped[SENDER_MISMATCH] += 1
             else:
-                self.deliver(parcel, frame.address)
+                self.deliver(envelope, frame.address)
 
-    def _may_come_from(self, parcel: Envelope, node: str) -> bool:
+    def _may_come_from(self, envelope: Envelope, node: str) -> bool:
         """Return whether the message's source replica could be on `node`.
 
         Only the committed membership is trusted, because an ID in an entry that is later truncated
         can be reassigned to another node. An unknown replica is accepted from any node. It may have
         joined while this replica was unavailable, and may be the leader by now.
         """
-        gid, uuid, content, _ = parcel
+        gid, uuid, content, _ = envelope
         replica = self.replicas.get(gid)
         if replica is None or replica.uuid != uuid:
             return True  # `deliver` will drop it
@@ -365,9 +366,9 @@ class Host:
             known = self._places[gid] = (membership, places)
         return known[1].get(content.source, node) == node
 
-    def deliver(self, parcel: Envelope, address: str) -> None:
+    def deliver(self, envelope: Envelope, address: str) -> None:
         """Pass an envelope to its local replica, or drop it. A message never creates a replica."""
-        gid, uuid, content, traces = parcel
+        gid, uuid, content, traces = envelope
         replica = self.replicas.get(gid)
         if replica is None:
             self.dropped["no such replica"] += 1
@@ -383,9 +384,9 @@ class Host:
 
     # Free disk space
 
-    def watch_disk(self, roomy: Callable[[], bool]) -> None:
+    def watch_disk(self, has_disk_space: Callable[[], bool]) -> None:
         """Set the check for free disk space, whose result is sent to peers in every frame."""
-        self._codec.roomy = roomy
+        self._codec.has_disk_space = has_disk_space
 
     def has_room(self, gid: GroupId) -> bool:
         """Return whether a quorum of the group's voters is responsive and has free disk space.
@@ -398,18 +399,18 @@ class Host:
         Every frame reports the sender's state, so a delayed or lost frame is soon corrected. A node
         that has never sent one is assumed to have space.
         """
-        if not self._full_nodes and self._codec.roomy():
+        if not self._full_nodes and self._codec.has_disk_space():
             return True
         core = self.replicas[gid].core
-        cramped = {
+        full = {
             member.id
             for member in members(core.membership).values()
             if member.node in self._full_nodes
-            or (member.node == self.node and not self._codec.roomy())
+            or (member.node == self.node and not self._codec.has_disk_space())
         }
         now = self._loop.time()
         return VoterConfig.of(core.membership).agrees(
-            lambda voter: voter not in cramped and core.hears(voter, now)
+            lambda voter: voter not in full and core.hears(voter, now)
         )
 
     # Turns and timers
@@ -434,7 +435,7 @@ class Host:
             deadline = replica.core.deadline
             if not self._deadlines.covers(replica, deadline) and replica.stopped_because is None:
                 self._deadlines.note(replica, self._look_at(deadline, self._loop.time()))
-        self._courier.flush()
+        self._sender.flush()
         self._arm()
         for replica in due:
             if replica.may_apply:
@@ -450,13 +451,13 @@ class Host:
         """
         if self._applying and not self._apply_scheduled:
             self._apply_scheduled = True
-            relief = self._data_disk.relief
-            if relief is None:
+            backpressure = self._data_disk.backpressure
+            if backpressure is None:
                 self._loop.call_soon(self._apply_turn)
             else:
                 self._hold_back(on=True)
-                relief.add_done_callback(lambda _: self._resume_applying())
-                self._loop.call_later(BEHIND_SECONDS_MAX, self._still_behind, relief)
+                backpressure.add_done_callback(lambda _: self._resume_applying())
+                self._loop.call_later(BEHIND_SECONDS_MAX, self._still_behind, backpressure)
 
     def _hold_back(self, *, on: bool) -> None:
         """Switch apply backpressure for all groups.
@@ -470,11 +471,11 @@ class Host:
         self._hold_back(on=False)
         self._apply_turn()
 
-    def _still_behind(self, relief: "asyncio.Future[None]") -> None:
+    def _still_behind(self, backpressure: "asyncio.Future[None]") -> None:
         """Transfer leaderships if applies are still blocked, because clients get no responses."""
-        if not (self._closed or relief.done()):
+        if not (self._closed or backpressure.done()):
             self.hand_over()
-            self._loop.call_later(BEHIND_SECONDS_MAX, self._still_behind, relief)
+            self._loop.call_later(BEHIND_SECONDS_MAX, self._still_behind, backpressure)
 
     def _apply_turn(self) -> None:
         """Apply one batch on each replica that has committed entries.
@@ -503,10 +504,10 @@ class Host:
         self._timer = self._loop.call_at(deadline, self._on_timer)
 
     def _on_timer(self) -> None:
-        rang_for, self._timer, self._timer_at = self._timer_at, None, NEVER
+        due_at, self._timer, self._timer_at = self._timer_at, None, NEVER
         if self._closed:
             return
-        now = max(self._loop.time(), rang_for)  # timers can fire early by the clock's resolution
+        now = max(self._loop.time(), due_at)  # timers can fire early by the clock's resolution
         for replica in self._deadlines.take(now):
             if replica.stopped_because is not None:
                 continue
@@ -540,7 +541,7 @@ class Host:
             self._log_store.sweep(GARBAGE_ROWS_MAX)  # only once, because it costs an fsync
             until = self._loop.time() + CLEANING_SECONDS
             for _ in range(SLICES_MAX):
-                if self._data_disk.relief is not None or not self._clean_up():
+                if self._data_disk.backpressure is not None or not self._clean_up():
                     break
                 if self._loop.time() >= until:
                     break
@@ -552,7 +553,7 @@ class Host:
         while more and not self._closed:
             begun = self._loop.time()
             more = self._log_store.sweep(GARBAGE_ROWS_MAX)
-            more = self._data_disk.relief is not None or self._clean_up() or more
+            more = self._data_disk.backpressure is not None or self._clean_up() or more
             await asyncio.sleep(max(self._loop.time() - begun, GARBAGE_PAUSE_SECONDS))
 
     def _clean_up(self) -> bool:
@@ -588,7 +589,7 @@ class Host:
         entries = replica.core.log.last.index - replica.core.log.start.last.index
         are_large = self._log_store.bytes(replica.gid) >= max(entries, 1) * LARGE_BYTES
         # On a nearly full disk, deletes must free space, but the log also links to their files.
-        times = LARGE_TIMES if are_large and self._codec.roomy() else 1
+        times = LARGE_TIMES if are_large and self._codec.has_disk_space() else 1
         return self._compaction.log_bytes_max * times
 
     def _bound_streams(self, replica: Replica) -> None:
@@ -601,7 +602,11 @@ class Host:
         behind = self._log_store.bytes(gid) - self._log_store.bytes_up_to(gid, kept)
         # A retry starts from scratch, so with the same limit no stream would ever finish. The limit
         # is not raised if the disk is nearly full.
-        more = min(replica.transfers.given_up, STREAM_DOUBLINGS_MAX) if self._codec.roomy() else 0
+        more = (
+            min(replica.transfers.given_up, STREAM_DOUBLINGS_MAX)
+            if self._codec.has_disk_space()
+            else 0
+        )
         if behind > self._compaction.snapshot_log_bytes_max << more:
             replica.give_up_snapshots(floor)
 
@@ -652,4 +657,4 @@ class Host:
             self._timer.cancel()
         for replica in self.replicas.values():
             replica.stop(because)
-        self._courier.close()
+        self._sender.close()

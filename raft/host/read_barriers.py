@@ -33,7 +33,7 @@ class ReadBarriers:
 
     __slots__ = (
         "_context_prefix", "_core", "_expire_at", "_leader", "_loop", "_number", "_timer", "_wake",
-        "asked", "ready", "staleness", "waiting",
+        "in_flight", "ready", "staleness", "waiting",
     )  # fmt: skip
 
     def __init__(
@@ -53,7 +53,7 @@ class ReadBarriers:
         self._timer: asyncio.TimerHandle | None = None
         self.waiting: Reads = []
         """Reads waiting for the next round."""
-        self.asked: dict[bytes, Reads] = {}
+        self.in_flight: dict[bytes, Reads] = {}
         """Reads in the current round, by read context."""
         self.ready: list[tuple[Index, Reads]] = []
         """Confirmed reads waiting for their read index to be applied."""
@@ -61,14 +61,14 @@ class ReadBarriers:
 
     def ask(self) -> None:
         """Start the next round if reads are waiting and no round is in flight."""
-        if self.asked and not self._round_was_lost():
+        if self.in_flight and not self._round_was_lost():
             return
         if not self.waiting:
             return
         context = self.new_context()
-        self.asked[context] = self.waiting
+        self.in_flight[context] = self.waiting
         self.waiting = []
-        self.staleness.asked(context, self._loop.time())
+        self.staleness.record_request(context, self._loop.time())
         self._core.read_index(context)
         if self._core.role is not Role.LEADER:
             # A partitioned non-voter has no election timer, so nothing else would wake it.
@@ -87,8 +87,8 @@ class ReadBarriers:
         """Piggyback a read index request on heartbeats, to support bounded-staleness reads."""
         if self._core.config.checks_quorum and self._core.role is not Role.LEADER:
             context = self.new_context()
-            self.staleness.asked(context, now, patient=True)
-            self._core.read_index(context, patient=True)
+            self.staleness.record_request(context, now, piggybacked=True)
+            self._core.read_index(context, piggybacked=True)
 
     def _round_was_lost(self) -> bool:
         """Fail a follower's round if it has timed out, and return whether it did.
@@ -97,7 +97,7 @@ class ReadBarriers:
         """
         if self._core.role is Role.LEADER or self._loop.time() < self._expire_at:
             return False
-        lost, self.asked = self.asked, {}
+        lost, self.in_flight = self.in_flight, {}
         for futures in lost.values():
             for future in futures:
                 if not future.done():
@@ -107,7 +107,7 @@ class ReadBarriers:
     def confirmed(self, read: ReadState, applied: Index) -> None:
         """Handle the result of a round. Index 0 is a rejection."""
         self.staleness.answered(read, applied)
-        futures = self.asked.pop(read.context, None)
+        futures = self.in_flight.pop(read.context, None)
         if futures is None:
             return
         if read.index == 0:
@@ -138,8 +138,8 @@ class ReadBarriers:
         """Fail all pending reads with `error`."""
         if self._timer is not None:
             self._timer.cancel()
-        rounds = [self.waiting, *self.asked.values(), *(futures for _, futures in self.ready)]
-        self.waiting, self.asked, self.ready = [], {}, []
+        rounds = [self.waiting, *self.in_flight.values(), *(futures for _, futures in self.ready)]
+        self.waiting, self.in_flight, self.ready = [], {}, []
         for futures in rounds:
             for future in futures:
                 if not future.done():

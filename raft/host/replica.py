@@ -109,10 +109,33 @@ class Replica:
     # misses. `__dict__` remains so that tests can inject faults and mutations into single objects.
     __slots__ = (
         "__dict__",
-        "_addresses", "_addresses_of", "_awaited", "_committed", "_courier", "_hard_state_save",
-        "_installing", "_last_save", "_learned", "_led", "_led_until", "_log_store", "_loop",
-        "_machine", "_tasks", "_tracer", "_wake", "core", "gid", "id", "reads", "record",
-        "stopped_because", "store", "times_led", "transfers", "uuid",
+        "_addresses",
+        "_addresses_of",
+        "_awaited",
+        "_committed",
+        "_hard_state_save",
+        "_installing",
+        "_last_save",
+        "_learned",
+        "_led",
+        "_led_until",
+        "_log_store",
+        "_loop",
+        "_machine",
+        "_sender",
+        "_tasks",
+        "_tracer",
+        "_wake",
+        "core",
+        "gid",
+        "id",
+        "reads",
+        "record",
+        "stopped_because",
+        "store",
+        "times_led",
+        "transfers",
+        "uuid",
     )  # fmt: skip
 
     def __init__(
@@ -122,7 +145,7 @@ class Replica:
         log_store: LogStore,
         store: StateStore,
         machine: StateMachine,
-        courier: Sender,
+        sender: Sender,
         *,
         wake: Callable[["Replica"], None],
         boot: int,
@@ -136,7 +159,7 @@ class Replica:
         self._tracer = tracer
         self._log_store = log_store
         self._machine = machine
-        self._courier = courier
+        self._sender = sender
         self._wake = wake
         self._loop = asyncio.get_running_loop()
         self._committed: deque[Entry] = deque()
@@ -358,11 +381,11 @@ class Replica:
             self.core.step(heartbeat, now)
         else:
             traces = () if self._tracer is None else self._tracer.sending(reply)
-            self._courier.post(address, Envelope(self.gid, self.uuid, reply, traces))
+            self._sender.post(address, Envelope(self.gid, self.uuid, reply, traces))
         reads = self.reads
         if reads.staleness.is_due(now):
             reads.stay_fresh(now)
-        if reply is None or heartbeat.asks or reads.asked:
+        if reply is None or heartbeat.asks or reads.in_flight:
             self._wake(self)
 
     def peer_down(self, address: str) -> None:
@@ -489,7 +512,7 @@ class Replica:
 
     def _turn(self) -> None:
         reads = self.reads
-        if reads.waiting or reads.asked:
+        if reads.waiting or reads.in_flight:
             reads.ask()
         reads_back = self.core.log.reads_back
         while self._installing is None and (ready := self.core.ready()) is not NOTHING:
@@ -587,8 +610,8 @@ class Replica:
         address = self._address(message.target)
         if address is not None:
             traces = () if self._tracer is None else self._tracer.sending(message)
-            parcel = (self.gid, self.uuid, message, traces)
-            self._courier.post(address, tuple.__new__(Envelope, parcel))
+            envelope = (self.gid, self.uuid, message, traces)
+            self._sender.post(address, tuple.__new__(Envelope, envelope))
 
     def _address(self, replica: ReplicaId) -> str | None:
         """Return the address that `replica` last sent from, or else its address in the membership.
@@ -651,9 +674,9 @@ class Replica:
             self._wake(self)  # applying freed the core's window, and more entries are waiting
 
     def _deliver_captures(self, data: bytes) -> None:
-        takers = [take for awaited, take in self._awaited if awaited == data]
+        callbacks = [take for awaited, take in self._awaited if awaited == data]
         self._awaited = [waiting for waiting in self._awaited if waiting[0] != data]
-        for take in takers:
+        for take in callbacks:
             take(self.store.capture())
 
     def _note_leadership(self) -> None:
@@ -673,7 +696,7 @@ class Replica:
     def _post_chunk(self, content: SnapshotChunk | ChunkReply) -> None:
         address = self._address(content.target)
         if address is not None and self.stopped_because is None:
-            self._courier.post(address, Envelope(self.gid, self.uuid, content))
+            self._sender.post(address, Envelope(self.gid, self.uuid, content))
             self._wake(self)
 
     async def _install(self, ready: Ready, meta: SnapshotMeta) -> None:

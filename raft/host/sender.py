@@ -31,7 +31,7 @@ BARE_MESSAGES_MAX: Final = FRAME_BYTES_MAX // MESSAGE_BYTES  # entry-less messag
 class Sender(Protocol):
     """Collects envelopes during a turn and sends them at its end. The labs have their own."""
 
-    def post(self, address: str, parcel: Envelope) -> None: ...
+    def post(self, address: str, envelope: Envelope) -> None: ...
 
     def flush(self) -> None: ...
 
@@ -60,24 +60,24 @@ class FrameSender:
         self._entries: dict[str, list[Envelope]] = {}
         self.dropped = 0  # frames that a channel rejected
 
-    def post(self, address: str, parcel: Envelope) -> None:
-        content = parcel.content
+    def post(self, address: str, envelope: Envelope) -> None:
+        content = envelope.content
         if isinstance(content, AppendEntries):
-            self._entries.setdefault(address, []).append(parcel)
-        elif isinstance(content, HeartbeatReply) and not content.asked:
-            self._hold(address, parcel)
+            self._entries.setdefault(address, []).append(envelope)
+        elif isinstance(content, HeartbeatReply) and not content.was_requested:
+            self._hold(address, envelope)
         elif isinstance(content, SnapshotChunk):
-            self._send(address, [parcel], bulk=True)
+            self._send(address, [envelope], bulk=True)
         else:
-            self._urgent.setdefault(address, []).append(parcel)
+            self._urgent.setdefault(address, []).append(envelope)
 
-    def _hold(self, address: str, parcel: Envelope) -> None:
+    def _hold(self, address: str, envelope: Envelope) -> None:
         held = self._held.get(address)
         if held is not None:
-            held.append(parcel)
+            held.append(envelope)
             return
         loop = asyncio.get_running_loop()
-        self._held[address], self._held_since[address] = [parcel], loop.time()
+        self._held[address], self._held_since[address] = [envelope], loop.time()
         if self._held_timer is None:
             self._held_timer = loop.call_later(self._hold_seconds, self._release)
 
@@ -118,34 +118,34 @@ class FrameSender:
                 urgent.setdefault(address, []).extend(self._take_held(address))
             if not self._held:
                 self._forget_timer()  # the common case: all were sent with this node's heartbeats
-        for address, parcels in entries.items():
-            urgent.setdefault(address, []).extend(parcels)
-        for address, parcels in urgent.items():
-            bare = address not in entries and len(parcels) <= BARE_MESSAGES_MAX
-            if bare or len(parcels) == 1:
-                self._send(address, parcels, bulk=False)
+        for address, envelopes in entries.items():
+            urgent.setdefault(address, []).extend(envelopes)
+        for address, envelopes in urgent.items():
+            bare = address not in entries and len(envelopes) <= BARE_MESSAGES_MAX
+            if bare or len(envelopes) == 1:
+                self._send(address, envelopes, bulk=False)
             else:
-                self._send_all(address, parcels)
+                self._send_all(address, envelopes)
 
-    def _send_all(self, address: str, parcels: list[Envelope]) -> None:
+    def _send_all(self, address: str, envelopes: list[Envelope]) -> None:
         batch: list[Envelope] = []
         size = 0
-        for parcel in parcels:
-            cost = _cost(parcel)
+        for envelope in envelopes:
+            cost = _cost(envelope)
             if batch and size + cost > FRAME_BYTES_MAX:
                 self._send(address, batch, bulk=False)
                 batch, size = [], 0
-            batch.append(parcel)
+            batch.append(envelope)
             size += cost
         self._send(address, batch, bulk=False)
 
-    def _send(self, address: str, parcels: list[Envelope], *, bulk: bool) -> None:
-        if not self._dial(address, bulk).send(self._codec.pack(parcels)):
+    def _send(self, address: str, envelopes: list[Envelope], *, bulk: bool) -> None:
+        if not self._dial(address, bulk).send(self._codec.pack(envelopes)):
             self.dropped += 1
 
 
-def _cost(parcel: Envelope) -> int:
-    content = parcel.content
+def _cost(envelope: Envelope) -> int:
+    content = envelope.content
     if isinstance(content, AppendEntries):
         return MESSAGE_BYTES + sum(len(entry.data) + ENTRY_BYTES for entry in content.entries)
     return MESSAGE_BYTES

@@ -181,9 +181,9 @@ class SnapshotTransfers:
         progress = self._core.progress.get(follower)
         if progress is None or stream.term != self._core.term:
             return True
-        patience = REPEATS_MAX * self._core.config.snapshot_reply_seconds
+        timeout = REPEATS_MAX * self._core.config.snapshot_reply_seconds
         return stream.sent and (
-            progress.match >= self._core.commit or self._loop.time() - progress.heard > patience
+            progress.match >= self._core.commit or self._loop.time() - progress.heard > timeout
         )
 
     def _end(self, follower: ReplicaId) -> None:
@@ -208,11 +208,11 @@ class SnapshotTransfers:
             self.receiver.abort()
             expects = -1
         reply = ChunkReply(self._id, chunk.source, chunk.stream, expects)
-        relief = self._store.relief
-        if relief is None:
+        backpressure = self._store.backpressure
+        if backpressure is None:
             self._post(reply)
         else:  # backpressure: delay the reply until the disk has caught up
-            relief.add_done_callback(lambda _: self._guarded(partial(self._post, reply)))
+            backpressure.add_done_callback(lambda _: self._guarded(partial(self._post, reply)))
         self._offer_staged(chunk)
 
     def _offer_staged(self, last: SnapshotChunk) -> None:

@@ -33,8 +33,8 @@ class Staleness:
 
     def __init__(self) -> None:
         self._as_of = -inf  # the applied state was up to date at this event loop time
-        self._asked: dict[bytes, float] = {}  # context -> time of the request
-        self._patient: bytes | None = None  # the context of the pending piggybacked request
+        self._requested_at: dict[bytes, float] = {}  # context -> time of the request
+        self._piggybacked: bytes | None = None  # the context of the pending piggybacked request
         self._refresh_at = -inf
         self._confirmed: list[tuple[Index, float]] = []  # (read index, time), not yet applied
 
@@ -44,26 +44,26 @@ class Staleness:
 
     def is_due(self, now: float) -> bool:
         """Return whether it is time for the next piggybacked request."""
-        return self._patient is None and now >= self._refresh_at
+        return self._piggybacked is None and now >= self._refresh_at
 
-    def asked(self, context: bytes, now: float, *, patient: bool = False) -> None:
+    def record_request(self, context: bytes, now: float, *, piggybacked: bool = False) -> None:
         """Record a read index request. Call this before the request is sent."""
-        self._asked[context] = now
-        if patient:
-            self._patient = context
+        self._requested_at[context] = now
+        if piggybacked:
+            self._piggybacked = context
             self._refresh_at = now + REFRESH_SECONDS
 
     def answered(self, read: ReadState, applied: Index) -> None:
         """Record the result of a request. Index 0 is a rejection."""
-        if read.context == self._patient:
-            self._patient = None
-        asked_at = self._asked.pop(read.context, None)
-        if asked_at is None or read.index == 0:
+        if read.context == self._piggybacked:
+            self._piggybacked = None
+        requested_at = self._requested_at.pop(read.context, None)
+        if requested_at is None or read.index == 0:
             return
         if read.index <= applied:
-            self._as_of = max(self._as_of, asked_at)
+            self._as_of = max(self._as_of, requested_at)
         else:
-            self._confirmed.append((read.index, asked_at))
+            self._confirmed.append((read.index, requested_at))
             if len(self._confirmed) > CONFIRMED_MAX:
                 del self._confirmed[::2]  # safe to thin out: later confirmations supersede these
 
@@ -71,9 +71,9 @@ class Staleness:
         """Record that the state machine has applied all entries up to `index`."""
         if self._confirmed:
             waiting = []
-            for needed, asked_at in self._confirmed:
+            for needed, requested_at in self._confirmed:
                 if needed <= index:
-                    self._as_of = max(self._as_of, asked_at)
+                    self._as_of = max(self._as_of, requested_at)
                 else:
-                    waiting.append((needed, asked_at))
+                    waiting.append((needed, requested_at))
             self._confirmed = waiting

@@ -32,11 +32,11 @@ from shardkv.access.rules import denial_message, require_permission
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.commands import (
     Addition,
-    Asked,
     Batch,
     BatchWrite,
     Check,
     CheckKind,
+    ClientRequest,
     Commit,
     DeleteRange,
     Finish,
@@ -47,7 +47,7 @@ from shardkv.protocol.commands import (
     OpenSession,
     OpenSessionFor,
     Prepare,
-    Prolong,
+    RenewTtls,
     Settle,
 )
 from shardkv.protocol.files import decode_record, is_chunk_key, is_record_key
@@ -70,7 +70,7 @@ def authorize_read(reach: KeyPermissions, key: bytes) -> None:
         require_permission(reach, READ, key)
 
 
-def replaced_record(command: Asked) -> Mutation | None:
+def replaced_record(command: ClientRequest) -> Mutation | None:
     """Return the command if it overwrites an existing file record, and otherwise None."""
     if isinstance(command, Mutation) and command.if_version and is_record_key(command.key):
         return command
@@ -85,7 +85,7 @@ def may_write_file(reach: KeyPermissions, record: bytes) -> bool:
         return False
 
 
-def _expect_command(reach: KeyPermissions, command: Asked) -> None:
+def _expect_command(reach: KeyPermissions, command: ClientRequest) -> None:
     match command:
         case Mutation():
             if not _puts_record(reach, command):
@@ -101,7 +101,7 @@ def _expect_command(reach: KeyPermissions, command: Asked) -> None:
                 _expect_part(reach, part.checks, part.writes)
         case Prepare():
             _expect_part(reach, command.checks, command.writes)
-        case Prolong():
+        case RenewTtls():
             ttls = command.ttls or (None,) * len(command.keys)
             for (key, _), ttl in zip(command.keys, ttls, strict=True):
                 keeps = reach.reads if ttl is None else ttl == 0 and reach.writes

@@ -112,7 +112,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     admin.HEALTH: Rpc(AccessRule.USER, Startup.DEFERRED),
     feature_levels.SPEAKS: Rpc(AccessRule.USER, Startup.DEFERRED),
     events.EVENTS: Rpc(AccessRule.USER, Startup.UNREGISTERED),
-    events.NEWS: Rpc(AccessRule.USER, Startup.UNREGISTERED),
+    events.RECENT_EVENTS: Rpc(AccessRule.USER, Startup.UNREGISTERED),
     load_history.PAST: Rpc(AccessRule.USER, Startup.UNREGISTERED),
     admin.STORAGE: Rpc(AccessRule.USER, Startup.ANSWERED),
     # Monitoring that reveals keys or paths
@@ -130,7 +130,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
         AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.ChangeMembers
     ),
     admin.TRANSFER: Rpc(AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Transfer),
-    admin.STANDING: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
+    admin.MEMBERSHIP_STATUS: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.BEAT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.BEAT_2: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
     admin.SILENT: Rpc(AccessRule.OPERATE, Startup.DEFERRED),
@@ -154,9 +154,9 @@ RPCS: Final[Mapping[str, Rpc]] = {
     verify.CONDEMN: Rpc(AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=verify.Condemn),
     # Recovery
     recovery.LEFT: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
-    recovery.STANDS: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
-    recovery.REBIRTH: Rpc(
-        AccessRule.OPERATE, Startup.UNREGISTERED, audited=True, request=recovery.Rebirth
+    recovery.SHARD_STATES: Rpc(AccessRule.OPERATE, Startup.UNREGISTERED),
+    recovery.RECREATE_GROUP: Rpc(
+        AccessRule.OPERATE, Startup.UNREGISTERED, audited=True, request=recovery.RecreateGroup
     ),
     recovery.RETIRE: Rpc(
         AccessRule.OPERATE, Startup.UNREGISTERED, audited=True, request=recovery.Retire

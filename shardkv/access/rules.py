@@ -86,7 +86,7 @@ def denial_message(user: str, what: str, key: bytes | None = None) -> NotAllowed
     )
 
 
-_ASKED_WHO: Final = "UNAUTHENTICATED"
+_UNAUTHENTICATED: Final = "UNAUTHENTICATED"
 _DENIED: Final = "PERMISSION_DENIED"
 
 
@@ -100,7 +100,7 @@ def to_rpc_refusal(error: ShardKVError, version: int) -> Refused:
     if isinstance(error, Unavailable):
         return Refused("UNAVAILABLE", str(error))
     if isinstance(error, NotLoggedIn) and version > 1:
-        return Refused(_ASKED_WHO, str(error))
+        return Refused(_UNAUTHENTICATED, str(error))
     return Refused(_DENIED, str(error))
 
 
@@ -114,7 +114,7 @@ def from_rpc_refusal(said: Refused) -> NotAllowed | None:
     """Reconstruct the error from an RPC rejection, or return None if it is not an access denial."""
     if said.code == _DENIED:
         return NotAllowed(said.message)
-    if said.code != _ASKED_WHO:
+    if said.code != _UNAUTHENTICATED:
         return None
     error = parse_denial(said.message)
     return error if isinstance(error, NotLoggedIn) else NotLoggedIn(said.message)

@@ -35,25 +35,28 @@ def too_few_voters_warning(voters: int, nodes: int) -> str:
     return f"with only {voters} replicas, the group is unavailable whenever one is down"
 
 
-def under_replication_warning(gid: int, copies: int, wished: int, nodes: int) -> str:
+def under_replication_warning(gid: int, copies: int, replication_factor: int, nodes: int) -> str:
     """Describe how a group falls short of its replication factor, or return "" if it does not.
 
     Args:
-        wished: The replication factor, or 0 if none is set, as when an embedded store became a
+        replication_factor: The replication factor, or 0 if none is set, as when an embedded store
+        became a
             node. The target is then one replica per node, up to three, but no replica is added
             until a factor is set.
         nodes: The number of nodes that hold or could hold a replica.
     """
-    if not wished and copies < min(COPIES, nodes):
+    if not replication_factor and copies < min(COPIES, nodes):
         found = f"{name_of(gid)} has {copies} of {COPIES} replicas"
         return (
             f"{found} because no replication factor is set: `shardkv ctl copies {COPIES}` sets it"
         )
-    if copies >= wished:
+    if copies >= replication_factor:
         return ""
-    found = f"{name_of(gid)} has {copies} of {wished} replicas"
-    if nodes < wished:
-        return f"{found}: add {wished - nodes} node{'s'[: wished - nodes > 1]}"
+    found = f"{name_of(gid)} has {copies} of {replication_factor} replicas"
+    if nodes < replication_factor:
+        return (
+            f"{found}: add {replication_factor - nodes} node{'s'[: replication_factor - nodes > 1]}"
+        )
     return f"{found}: `shardkv ctl plan` shows the planned repair"
 
 
@@ -100,42 +103,42 @@ class Complete(NamedTuple):
 BootstrapStep: TypeAlias = BootstrapGroup | AddMembers | RemoveLearners | Wait | Complete
 
 
-def next_step(wish: GroupSpec, seen: Seen) -> BootstrapStep:
+def next_step(spec: GroupSpec, seen: Seen) -> BootstrapStep:
     """Return the next bootstrap step for one group."""
     answered = {node: status for node, status in seen.items() if status is not None}
-    silent = [node for node in wish.nodes if node not in answered]
-    if not any(status.replica(wish.gid) for status in answered.values()):
+    silent = [node for node in spec.nodes if node not in answered]
+    if not any(status.replica(spec.gid) for status in answered.values()):
         if len(answered) < len(seen) or silent:
             absent = silent or [node for node in seen if node not in answered]
-            return Wait(f"{', '.join(absent)} must respond before group {wish.gid} can be created")
-        return BootstrapGroup(wish.gid, wish.nodes[0])
-    found = leader_of(wish.gid, seen)
+            return Wait(f"{', '.join(absent)} must respond before group {spec.gid} can be created")
+        return BootstrapGroup(spec.gid, spec.nodes[0])
+    found = leader_of(spec.gid, seen)
     if found is None:
-        return Wait(f"group {wish.gid} has no leader")
+        return Wait(f"group {spec.gid} has no leader")
     leader, group = found
     if group.outgoing:
-        return Wait(f"group {wish.gid} is changing its voters")
-    orphans, filling, missing = _sorted_out(wish, group, answered)
+        return Wait(f"group {spec.gid} is changing its voters")
+    orphans, filling, missing = _sorted_out(spec, group, answered)
     if orphans:
-        return RemoveLearners(wish.gid, leader, tuple(orphans))
+        return RemoveLearners(spec.gid, leader, tuple(orphans))
     if filling:
-        return Wait(f"{named(filling, 'is', 'are')} catching up in group {wish.gid}")
+        return Wait(f"{named(filling, 'is', 'are')} catching up in group {spec.gid}")
     if not missing:
         return Complete()
     reachable = tuple(node for node in missing if node in answered)
     if not reachable:
         return Wait(named(missing, "is not responding", "are not responding"))
-    return AddMembers(wish.gid, leader, reachable)
+    return AddMembers(spec.gid, leader, reachable)
 
 
 def _sorted_out(
-    wish: GroupSpec, group: ReplicaStatus, answered: Mapping[str, NodeStatus]
+    spec: GroupSpec, group: ReplicaStatus, answered: Mapping[str, NodeStatus]
 ) -> tuple[list[int], list[str], list[str]]:
     """Return the learners without a replica, the nodes catching up, and the non-member nodes."""
     voters = {member.node for member in group.voters}
     learners = {member.node: member for member in group.learners}
     orphans, filling, missing = [], [], []
-    for node in wish.nodes:
+    for node in spec.nodes:
         if node in voters:
             continue
         if node not in learners:
@@ -171,17 +174,21 @@ def place_groups(nodes: Sequence[str], groups: int, replicas: int) -> tuple[Grou
         nodes: At least `replicas` node names.
     """
     held = dict.fromkeys(nodes, 0)
-    founded = dict.fromkeys(nodes, 0)
-    founders: dict[frozenset[str], str] = {}
-    wishes = []
+    bootstrap_counts = dict.fromkeys(nodes, 0)
+    bootstrap_nodes: dict[frozenset[str], str] = {}
+    specs = []
     for gid in range(groups + 1):
         chosen = sorted(nodes, key=lambda node: (held[node], nodes.index(node)))[:replicas]
         for node in chosen:
             held[node] += 1
         there = frozenset(chosen)
-        if there not in founders:
-            founders[there] = min(chosen, key=lambda node: (founded[node], chosen.index(node)))
-            founded[founders[there]] += 1
-        founder = founders[there]
-        wishes.append(GroupSpec(gid, (founder, *(node for node in chosen if node != founder))))
-    return tuple(wishes)
+        if there not in bootstrap_nodes:
+            bootstrap_nodes[there] = min(
+                chosen, key=lambda node: (bootstrap_counts[node], chosen.index(node))
+            )
+            bootstrap_counts[bootstrap_nodes[there]] += 1
+        bootstrap_node = bootstrap_nodes[there]
+        specs.append(
+            GroupSpec(gid, (bootstrap_node, *(node for node in chosen if node != bootstrap_node)))
+        )
+    return tuple(specs)

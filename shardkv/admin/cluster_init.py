@@ -27,8 +27,8 @@ from shardkv.settings import sources, values
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import quoted
 
-FOUNDING: Final = "founding.yaml"
-FOUNDED: Final = "founded"
+BOOTSTRAP_FILE: Final = "founding.yaml"
+BOOTSTRAPPED_FILE: Final = "founded"
 LOCK: Final = "up.lock"
 NODES_DEFAULT, REPLICAS_DEFAULT = 3, 3
 SHARDS_DEFAULT: Final = limits.SHARDS_DEFAULT
@@ -76,7 +76,7 @@ def new_cluster_file(plan: ClusterOptions, cluster: str) -> ClusterFile:
         )
     names = [f"n{number}" for number in range(1, nodes + 1)]
     groups = count_disjoint_groups(nodes, replicas) if plan.groups is None else plan.groups
-    wishes = place_groups(names, groups, replicas)
+    specs = place_groups(names, groups, replicas)
     places = {}
     for number, name in enumerate(names):
         port = base_port + PORT_STEP * number
@@ -92,8 +92,8 @@ def new_cluster_file(plan: ClusterOptions, cluster: str) -> ClusterFile:
         cluster=cluster,
         shards=SHARDS_DEFAULT if plan.shards is None else plan.shards,
         nodes=places,
-        controller=wishes[0].nodes,
-        groups={wish.gid: wish.nodes for wish in wishes[1:]},
+        controller=specs[0].nodes,
+        groups={spec.gid: spec.nodes for spec in specs[1:]},
         copies=REPLICAS_DEFAULT if plan.replicas is None else plan.replicas,
     )
 
@@ -104,7 +104,7 @@ def preview_cluster(plan: ClusterOptions) -> ClusterFile:
     Raises:
         ConfigError: The flags conflict with each other or with the existing cluster.
     """
-    for name in (cluster_file.NAME, FOUNDING):
+    for name in (cluster_file.NAME, BOOTSTRAP_FILE):
         if (plan.data / name).exists():
             found = cluster_file.read(plan.data / name)
             check_options_match(plan, found)
@@ -122,10 +122,10 @@ def check_options_match(plan: ClusterOptions, found: ClusterFile) -> None:
         "--shards": (plan.shards, found.shards),
         "--base-port": (plan.base_port, int(first.client.rpartition(":")[2])),
     }
-    for flag, (asked, is_there) in there.items():
-        if asked is not None and asked != is_there:
+    for flag, (requested, is_there) in there.items():
+        if requested is not None and requested != is_there:
             raise ConfigError(
-                f"{flag} {asked} conflicts with the cluster in {plan.data}, which was created "
+                f"{flag} {requested} conflicts with the cluster in {plan.data}, which was created "
                 f"with {is_there}; omit the flag to resume that cluster, or use a different "
                 "--data"
             )
@@ -164,7 +164,7 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
         ConfigError, DataUnusable, AddressInUse, DataInUse: Nothing was changed.
     """
     existing = plan.data / cluster_file.NAME
-    unfinished = plan.data / FOUNDING
+    unfinished = plan.data / BOOTSTRAP_FILE
     if existing.exists():
         found = cluster_file.read(existing)
         check_options_match(plan, found)
@@ -185,20 +185,20 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
             here.write(plan.data)
         return here
     if unfinished.exists():
-        wish = cluster_file.read(unfinished)
-        check_options_match(plan, wish)
-        check_ports(wish)
+        requested = cluster_file.read(unfinished)
+        check_options_match(plan, requested)
+        check_ports(requested)
     else:
-        wish = new_cluster_file(plan, secrets.token_hex(16))
+        requested = new_cluster_file(plan, secrets.token_hex(16))
         check_vacant(plan.data)
-        check_ports(wish)
-        cluster_file.replace_file(unfinished, wish.render())
-    secret = node_secret.shared_by(plan.data / name for name in wish.nodes)
-    for name, place in wish.nodes.items():
-        make_node(plan.data / name, name, place, wish, secret, plan.keep_writes)
+        check_ports(requested)
+        cluster_file.replace_file(unfinished, requested.render())
+    secret = node_secret.shared_by(plan.data / name for name in requested.nodes)
+    for name, place in requested.nodes.items():
+        make_node(plan.data / name, name, place, requested, secret, plan.keep_writes)
     unfinished.rename(existing)
     cluster_file.sync_directory(plan.data)
-    return wish
+    return requested
 
 
 def check_hinted_handoff(plan: ClusterOptions, found: ClusterFile) -> None:
@@ -225,7 +225,9 @@ def check_vacant(directory: Path) -> None:
             "Start the cluster with `shardkv up --data NEW_DIRECTORY`, or run that node with "
             f"`shardkv node --data {shlex.quote(str(directory))}`"
         )
-    foreign = sorted(p.name for p in directory.iterdir() if p.name not in (LOCK, f"{FOUNDING}.new"))
+    foreign = sorted(
+        p.name for p in directory.iterdir() if p.name not in (LOCK, f"{BOOTSTRAP_FILE}.new")
+    )
     if foreign:
         raise DataUnusable(
             f"{directory}: not empty (found {quoted(foreign[0])}) and not a cluster directory; "
@@ -290,7 +292,7 @@ def make_node(
     directory: Path,
     name: str,
     place: NodeEntry,
-    wish: ClusterFile,
+    requested: ClusterFile,
     secret: bytes,
     keeps: tuple[str, ...] = (),
 ) -> None:
@@ -299,14 +301,14 @@ def make_node(
         return
     node_directory.create(
         directory,
-        cluster=bytes.fromhex(wish.cluster),
+        cluster=bytes.fromhex(requested.cluster),
         settings={
             "node": name,
             "client": place.client,
             "peer": place.peer,
             "http": place.http,
-            "seeds": wish.endpoints,
-            "shards": wish.shards,
+            "seeds": requested.endpoints,
+            "shards": requested.shards,
             **({"keep_writes": keeps} if keeps else {}),
         },
         secret=secret,

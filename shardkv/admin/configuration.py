@@ -66,7 +66,11 @@ class TooFewCopies(ShardKVError):
 
 
 async def join_initial_groups(
-    client: ControllerClient, operator: Operator, founders: Sequence[GroupSpec], *, deadline: float
+    client: ControllerClient,
+    operator: Operator,
+    initial_groups: Sequence[GroupSpec],
+    *,
+    deadline: float,
 ) -> None:
     """Join the initial groups in configuration 1, unless a configuration already exists.
 
@@ -75,10 +79,10 @@ async def join_initial_groups(
     """
     left = deadline - asyncio.get_running_loop().time()
     view = await client.newest(timeout=left)
-    if view.config.number > 0 or not founders:
+    if view.config.number > 0 or not initial_groups:
         return
-    seen = await operator.grow(founders, deadline=deadline)
-    groups = [joining(wish, seen, operator.nodes) for wish in founders]
+    seen = await operator.grow(initial_groups, deadline=deadline)
+    groups = [joining(spec, seen, operator.nodes) for spec in initial_groups]
     await client.let_grow(True, timeout=deadline - asyncio.get_running_loop().time())
     await record_first_level(client, operator.transport, operator.nodes)
     await client.set_node_states(  # No older release has drained a node of this cluster.
@@ -93,7 +97,7 @@ async def join_initial_groups(
 async def join(
     client: ControllerClient,
     transport: Transport,
-    wishes: Sequence[GroupSpec],
+    specs: Sequence[GroupSpec],
     *,
     expect: ConfigNumber | None = None,
     few_copies: bool = False,
@@ -119,31 +123,31 @@ async def join(
     left = deadline - asyncio.get_running_loop().time()
     view = await client.newest(timeout=left)
     nodes = {str(node): found.client for node, found in view.directory.nodes.items()}
-    if len({wish.gid for wish in wishes}) != len(wishes):
+    if len({spec.gid for spec in specs}) != len(specs):
         raise ConfigError("a group is listed more than once")
-    for wish in wishes:
-        check_join(wish, view, nodes, few_copies=few_copies)
-    wishes = missing(wishes, view)
-    if not wishes:
+    for spec in specs:
+        check_join(spec, view, nodes, few_copies=few_copies)
+    specs = missing(specs, view)
+    if not specs:
         progress(
             "nothing to do: the groups have already joined"
         )  # This may be a retry after an interruption or a lost reply.
         return view.config.number
-    if thin := few_shards_warning(len(view.config.shards), len(view.config.groups) + len(wishes)):
+    if thin := few_shards_warning(len(view.config.shards), len(view.config.groups) + len(specs)):
         progress(thin)
-    wished = {node: nodes[node] for wish in wishes for node in wish.nodes}
-    operator = Operator(transport, wished)
+    addresses = {node: nodes[node] for spec in specs for node in spec.nodes}
+    operator = Operator(transport, addresses)
 
     async def check_states() -> None:
         left = max(deadline - asyncio.get_running_loop().time(), STATES_SECONDS)
-        check_targets((await client.newest(timeout=left)).directory, wished)
+        check_targets((await client.newest(timeout=left)).directory, addresses)
 
-    seen = await operator.grow(wishes, deadline=deadline, progress=progress, check=check_states)
+    seen = await operator.grow(specs, deadline=deadline, progress=progress, check=check_states)
     await check_states()  # A drain that starts after this read sees the new groups.
     # Do this before the join, after which self-healing enforces the replication factor.
     if few_copies:
         # Automatic scale-out would raise the factor to COPIES.
-        few = {wish.gid: len(wish.nodes) for wish in wishes}
+        few = {spec.gid: len(spec.nodes) for spec in specs}
         await client.set_replication_factor(
             lambda said: said._replace(
                 own={**said.own}
@@ -152,7 +156,7 @@ async def join(
             timeout=deadline - asyncio.get_running_loop().time(),
         )
     return await client.join(
-        [joining(wish, seen, nodes) for wish in wishes],
+        [joining(spec, seen, nodes) for spec in specs],
         expect=expect,
         timeout=deadline - asyncio.get_running_loop().time(),
     )
@@ -201,9 +205,9 @@ def few_shards_warning(shards: int, groups: int) -> str:
     )
 
 
-def missing(wishes: Sequence[GroupSpec], view: View) -> list[GroupSpec]:
+def missing(specs: Sequence[GroupSpec], view: View) -> list[GroupSpec]:
     """Return the groups that have not joined yet."""
-    return [wish for wish in wishes if GroupId(wish.gid) not in view.config.groups]
+    return [spec for spec in specs if GroupId(spec.gid) not in view.config.groups]
 
 
 def remaining(gids: Sequence[int], view: View) -> list[GroupId]:
@@ -212,39 +216,39 @@ def remaining(gids: Sequence[int], view: View) -> list[GroupId]:
     return [GroupId(gid) for gid in gids if gid in config or gid not in known]
 
 
-def check_join(wish: GroupSpec, view: View, nodes: Mapping[str, str], *, few_copies: bool) -> None:
+def check_join(spec: GroupSpec, view: View, nodes: Mapping[str, str], *, few_copies: bool) -> None:
     """Raise an error if the group cannot join as specified."""
-    if len(dict.fromkeys(wish.nodes)) != len(wish.nodes):
-        raise ConfigError(f"group {wish.gid}: a node is listed more than once")
-    if not 1 <= len(wish.nodes) <= NODES_OF_GROUP_MAX:
-        raise ConfigError(f"group {wish.gid}: must have 1 to {NODES_OF_GROUP_MAX} nodes")
-    for node in wish.nodes:
+    if len(dict.fromkeys(spec.nodes)) != len(spec.nodes):
+        raise ConfigError(f"group {spec.gid}: a node is listed more than once")
+    if not 1 <= len(spec.nodes) <= NODES_OF_GROUP_MAX:
+        raise ConfigError(f"group {spec.gid}: must have 1 to {NODES_OF_GROUP_MAX} nodes")
+    for node in spec.nodes:
         if node not in nodes:
             raise UnknownNode(node, sorted(nodes))
-    record = view.directory.groups.get(GroupId(wish.gid))
+    record = view.directory.groups.get(GroupId(spec.gid))
     if record is not None and not record.members:
         # The group no longer exists, but its ID stays reserved.
-        raise ChangeRefused(Code.UUID_DIFFERS, (wish.gid,))
+        raise ChangeRefused(Code.UUID_DIFFERS, (spec.gid,))
     if record is not None:
         there = [str(member.node) for member in record.members]
-        if sorted(there) != sorted(wish.nodes):
-            raise GroupIsElsewhere(wish.gid, there)
-    if wish.gid not in view.config.groups:
-        check_targets(view.directory, wish.nodes)
-    risk = too_few_voters_warning(len(wish.nodes), len(nodes))
+        if sorted(there) != sorted(spec.nodes):
+            raise GroupIsElsewhere(spec.gid, there)
+    if spec.gid not in view.config.groups:
+        check_targets(view.directory, spec.nodes)
+    risk = too_few_voters_warning(len(spec.nodes), len(nodes))
     if record is None and risk and not few_copies:
-        raise TooFewCopies(wish.gid, risk)
+        raise TooFewCopies(spec.gid, risk)
 
 
-def joining(wish: GroupSpec, seen: Seen, nodes: Mapping[str, str]) -> JoiningGroup:
+def joining(spec: GroupSpec, seen: Seen, nodes: Mapping[str, str]) -> JoiningGroup:
     """Return the join request for a complete group, with the UUID from its bootstrap."""
-    found = leader_of(wish.gid, seen)
+    found = leader_of(spec.gid, seen)
     assert found is not None, "a complete group must have a leader"
     members = tuple(
         GroupMember(NodeId(member.node), nodes[member.node]) for member in found[1].voters
     )
     version = found[1].membership_at
-    return JoiningGroup(GroupId(wish.gid), GroupUuid(found[1].uuid), members, version)
+    return JoiningGroup(GroupId(spec.gid), GroupUuid(found[1].uuid), members, version)
 
 
 def config_with_current_members(view: View) -> ShardConfig:
@@ -376,7 +380,7 @@ def preview_config(view: View, change: Change) -> ShardConfig:
     return outcome.config
 
 
-def joined(view: View, wishes: Sequence[GroupSpec], *, few_copies: bool = False) -> Join:
+def joined(view: View, specs: Sequence[GroupSpec], *, few_copies: bool = False) -> Join:
     """Return the `Join` for the groups that have not joined yet, for use in a preview.
 
     A group that does not exist gets a placeholder UUID.
@@ -386,14 +390,14 @@ def joined(view: View, wishes: Sequence[GroupSpec], *, few_copies: bool = False)
     """
     nodes = {str(node): found.client for node, found in view.directory.nodes.items()}
     groups = []
-    for wish in wishes:
-        check_join(wish, view, nodes, few_copies=few_copies)
-    for wish in missing(wishes, view):
-        record = view.directory.groups.get(GroupId(wish.gid))
-        uuid = GroupUuid(b"not yet born" + wish.gid.to_bytes(4, "big"))
-        members = tuple(GroupMember(NodeId(node), nodes[node]) for node in wish.nodes)
+    for spec in specs:
+        check_join(spec, view, nodes, few_copies=few_copies)
+    for spec in missing(specs, view):
+        record = view.directory.groups.get(GroupId(spec.gid))
+        uuid = GroupUuid(b"not yet born" + spec.gid.to_bytes(4, "big"))
+        members = tuple(GroupMember(NodeId(node), nodes[node]) for node in spec.nodes)
         groups.append(
-            JoiningGroup(GroupId(wish.gid), uuid if record is None else record.uuid, members)
+            JoiningGroup(GroupId(spec.gid), uuid if record is None else record.uuid, members)
         )
     return Join(tuple(groups))
 

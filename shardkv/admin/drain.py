@@ -105,18 +105,18 @@ class Drain:
         await self._client.set_node_states(self._starting, timeout=CONTROLLER_SECONDS)
         while True:
             try:
-                trouble = await self._advance()
+                failure = await self._advance()
             except ControllerUnavailable as error:
-                trouble = f"the controller is unavailable: {error}"
-                self._reporter.waits(trouble)
-            if trouble is None:
+                failure = f"the controller is unavailable: {error}"
+                self._reporter.waits(failure)
+            if failure is None:
                 return self._moves.moved
             if self._clock() > self._deadline:
                 raise Unfinished(
-                    f"timed out: {trouble or 'replicas are being moved'}; "
+                    f"timed out: {failure or 'replicas are being moved'}; "
                     f"{still_draining(self._nodes)}"
                 )
-            await asyncio.sleep(WAIT_SECONDS if trouble else PAUSE_SECONDS)
+            await asyncio.sleep(WAIT_SECONDS if failure else PAUSE_SECONDS)
 
     async def _plan(self) -> tuple[Sequence[MemberChange], Observation]:
         until = min(self._deadline, self._clock() + ELECTION_SECONDS)
@@ -203,7 +203,7 @@ class Drain:
             states_in(directory) | migrating(directory, emptied),
             {CONTROLLER: [], **recorded},
             {node: place(beat.location, beat.work.machine) for node, beat in beats.items()},
-            full=[node for node, beat in beats.items() if not beat.beat.roomy],
+            full=[node for node, beat in beats.items() if not beat.beat.has_disk_space],
             dead=dead,
         )
 

@@ -88,7 +88,7 @@ class ProgressReporter:
 
     def __init__(self, progress: Callable[[str], None]) -> None:
         self._progress = progress
-        self._describe_step, self._told_at = "", asyncio.get_running_loop().time()
+        self._describe_step, self._reported_at = "", asyncio.get_running_loop().time()
         self._step: AnyStep | None = None
 
     def takes(self, step: AnyStep) -> None:
@@ -100,8 +100,8 @@ class ProgressReporter:
     def waits(self, reason: str) -> None:
         """Report what the command is waiting for."""
         now = asyncio.get_running_loop().time()
-        if reason and reason != self._describe_step and now - self._told_at >= TELL_SECONDS:
-            self._describe_step, self._told_at = reason, now
+        if reason and reason != self._describe_step and now - self._reported_at >= TELL_SECONDS:
+            self._describe_step, self._reported_at = reason, now
             self._progress(f"waiting: {reason}")
 
 
@@ -169,7 +169,7 @@ class Operator:
 
     async def grow(
         self,
-        wishes: Sequence[GroupSpec],
+        specs: Sequence[GroupSpec],
         *,
         deadline: float,
         progress: Callable[[str], None] = log.info,
@@ -191,25 +191,25 @@ class Operator:
         telling = ProgressReporter(progress)
         while True:
             seen = await self.observe()
-            steps = [next_step(wish, seen) for wish in wishes]
+            steps = [next_step(spec, seen) for spec in specs]
             if all(isinstance(step, Complete) for step in steps):
                 return seen
-            troubles = await asyncio.gather(*(self.attempt(step, seen) for step in steps))
-            if check is not None and any(troubles):
+            failures = await asyncio.gather(*(self.attempt(step, seen) for step in steps))
+            if check is not None and any(failures):
                 await check()
             waiting = "; ".join(step.reason for step in steps if isinstance(step, Wait))
             telling.waits(waiting)
             if asyncio.get_running_loop().time() > deadline:
                 failed = [
-                    f"group {wish.gid}: {trouble}"
-                    for wish, trouble in zip(wishes, troubles, strict=True)
-                    if trouble
+                    f"group {spec.gid}: {failure}"
+                    for spec, failure in zip(specs, failures, strict=True)
+                    if failure
                 ]
                 why = "; ".join([*filter(None, [waiting]), *failed])
                 raise Unfinished(f"timed out: {why or 'the last step has only just been issued'}")
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def pursue(
+    async def run_plan(
         self,
         decide: Callable[[Seen], MovingStep],
         *,
@@ -229,7 +229,7 @@ class Operator:
             Unavailable: The deadline passed. The message says what was still pending.
         """
         telling = ProgressReporter(progress)
-        trouble = ""
+        failure = ""
         while True:
             seen = await self.observe()
             step = decide(seen)
@@ -239,14 +239,14 @@ class Operator:
                 case Refuse(reason, busy):
                     raise ChangeAborted(reason) if busy else MembersRefused(reason)
                 case Wait(reason):
-                    trouble = reason
+                    failure = reason
                     telling.waits(reason)
                 case _:
                     telling.takes(step)
-                    trouble = await self.attempt(step, seen) or trouble
+                    failure = await self.attempt(step, seen) or failure
             if asyncio.get_running_loop().time() > deadline:
                 raise Unfinished(
-                    f"timed out: {trouble or 'the change is still in progress'}; steps that "
+                    f"timed out: {failure or 'the change is still in progress'}; steps that "
                     "have started continue in the background. Run the command again to finish"
                 )
             await asyncio.sleep(PAUSE_SECONDS)
@@ -370,9 +370,9 @@ def _describe_step(step: AnyStep) -> str:
             return str(step)
 
 
-def complete(wishes: Iterable[GroupSpec], seen: Seen) -> bool:
+def complete(specs: Iterable[GroupSpec], seen: Seen) -> bool:
     """Return whether every group has all its voters."""
-    return all(isinstance(next_step(wish, seen), Complete) for wish in wishes)
+    return all(isinstance(next_step(spec, seen), Complete) for spec in specs)
 
 
 def is_mismatch(error: RpcError) -> bool:

@@ -62,7 +62,7 @@ class Relocation:
             never joined is known only from its nodes.
         deadline: The deadline for every call, on the event loop's clock.
         progress: Called with each step and each reason to wait.
-        wishes: The replication factors, as last reported by the controller.
+        factors: The replication factors, as last reported by the controller.
         directory: The controller's directory, for the node states.
     """
 
@@ -74,7 +74,7 @@ class Relocation:
         *,
         deadline: float,
         progress: Say,
-        wishes: ReplicationFactors = ReplicationFactors(),  # noqa: B008  (a value)
+        factors: ReplicationFactors = ReplicationFactors(),  # noqa: B008  (a value)
         directory: Directory = Directory(),  # noqa: B008  (a value)
     ) -> None:
         self._client = client
@@ -82,7 +82,7 @@ class Relocation:
         self._operator = operator
         self._deadline = deadline
         self._progress = progress
-        self._wishes = wishes
+        self._factors = factors
         self._directory = directory
 
     @classmethod
@@ -117,7 +117,7 @@ class Relocation:
             recorded,
             deadline=deadline,
             progress=progress,
-            wishes=replication_factors_in(directory),
+            factors=replication_factors_in(directory),
             directory=directory,
         )
 
@@ -159,14 +159,14 @@ class Relocation:
         Raises:
             UnknownNode, MembersRefused, Unavailable: A change failed. Earlier changes stay applied.
         """
-        await self.outlined(changes)
+        await self.outline(changes)
         avoid = out_of_service(self._directory)
         for change in changes:
             if not change.arriving:
                 await self._set_replication_factor(
                     change.gid, partial(replication_factor.factors_before_change, change)
                 )
-            await self._operator.pursue(
+            await self._operator.run_plan(
                 lambda seen, change=change: next_step(change, seen, avoid),  # type: ignore[misc]
                 deadline=self._deadline,
                 progress=self._progress,
@@ -174,8 +174,8 @@ class Relocation:
             if not change.departing:
                 await self._set_replication_factor(
                     change.gid,
-                    lambda group, wishes, gid=change.gid: replication_factor.factors_after_change(  # type: ignore[misc]
-                        gid, len(group.voters), wishes
+                    lambda group, factors, gid=change.gid: replication_factor.factors_after_change(  # type: ignore[misc]
+                        gid, len(group.voters), factors
                     ),
                 )
 
@@ -194,13 +194,13 @@ class Relocation:
             if asyncio.get_running_loop().time() >= self._deadline:
                 raise Unavailable(f"{title(gid)} has no leader")
             await asyncio.sleep(PAUSE_SECONDS)
-        if decide(found[1], self._wishes) == self._wishes:
+        if decide(found[1], self._factors) == self._factors:
             return
         left = max(self._deadline - asyncio.get_running_loop().time(), REPLICATION_FACTOR_SECONDS)
-        self._wishes = await self._client.set_replication_factor(
+        self._factors = await self._client.set_replication_factor(
             partial(decide, found[1]), timeout=left
         )
-        self._progress(f"{title(gid)}: the replication factor is now {self._wishes.of(gid)}")
+        self._progress(f"{title(gid)}: the replication factor is now {self._factors.of(gid)}")
 
     async def transfer(self, gid: int, node: str) -> None:
         """Transfer the leadership of a group to a node.
@@ -210,7 +210,7 @@ class Relocation:
             Unavailable: The deadline passed.
         """
         await self.outline_leader_transfer(gid, node)
-        await self._operator.pursue(
+        await self._operator.run_plan(
             lambda seen: next_transfer(gid, node, seen),
             deadline=self._deadline,
             progress=self._progress,
@@ -232,7 +232,7 @@ class Relocation:
             check_targets(self._directory, [node])
         return outline_transfer(gid, node, seen)
 
-    async def outlined(self, changes: Sequence[MemberChange]) -> list[str]:
+    async def outline(self, changes: Sequence[MemberChange]) -> list[str]:
         """Describe what `carry_out` would do, without changing anything.
 
         Raises:
@@ -269,7 +269,7 @@ class Relocation:
         while True:
             until = min(self._deadline, clock() + LOOK_SECONDS)
             try:
-                await self._operator.pursue(next_wait, deadline=until, progress=progress)
+                await self._operator.run_plan(next_wait, deadline=until, progress=progress)
             except Unfinished:
                 if until == self._deadline:
                     raise

@@ -116,9 +116,9 @@ def next_step(change: MemberChange, seen: Seen, avoid: Collection[str] = ()) -> 
     staying = [member for member in group.voters if member not in leaving]
     if any(member.node == leader for member in leaving):
         preferred = [member for member in staying if member.node not in avoid]
-        heir = _heir(preferred, group, seen) or _heir(staying, group, seen)
-        if heir is not None:
-            return MoveLeader(change.gid, leader, heir.node, heir.replica)
+        successor = _successor(preferred, group, seen) or _successor(staying, group, seen)
+        if successor is not None:
+            return MoveLeader(change.gid, leader, successor.node, successor.replica)
     if former := [node for node in missing if _holds_former(node, group, seen)]:
         return Refuse(
             f"{former[0]} holds a stopped replica of a superseded group {change.gid}; run "
@@ -143,7 +143,7 @@ def next_transfer(gid: int, node: str, seen: Seen) -> ReplicaMoveStep:
         return Refuse(
             f"node {node} is not a voter of {title(gid)}; the voters are {_named(group.voters)}"
         )
-    if not _lives(target, group, seen):
+    if not _is_intact(target, group, seen):
         return Refuse(f"node {node} is not running its replica of {title(gid)}")
     if group.outgoing or group.promote or group.leaving:
         return Wait(f"group {gid} is changing its membership")
@@ -179,7 +179,7 @@ def next_wait(seen: Seen) -> ReplicaMoveStep:
             return Wait(f"group {gid} is changing its membership")
         for member in group.voters:
             held = _held(member.node, gid, seen)
-            if held is None or not _lives(member, group, seen):
+            if held is None or not _is_intact(member, group, seen):
                 return Wait(f"the replica of group {gid} on {member.node} is not running")
             if held.applied + LAG_ENTRIES_MAX < group.commit:
                 return Wait(_progress(member, group, seen))
@@ -219,7 +219,7 @@ def check_quorum_risk(voters: Sequence[MemberStatus], group: ReplicaStatus, seen
         voters: The voters that remain.
         group: The status of the leader's replica.
     """
-    return quorum_risk(len(voters), sum(_lives(member, group, seen) for member in voters))
+    return quorum_risk(len(voters), sum(_is_intact(member, group, seen) for member in voters))
 
 
 def quorum_risk(voters: int, alive: int) -> str:
@@ -260,11 +260,11 @@ def _under_way(
             change.gid, leader, tuple(member.replica for member in filling)
         )  # The request cancels the pending change.
     renewed = set(change.arriving) & set(change.departing)
-    wished = set(change.arriving) - (voters - renewed)
-    ours = arriving == wished and departing == set(change.departing) & voters
+    desired = set(change.arriving) - (voters - renewed)
+    ours = arriving == desired and departing == set(change.departing) & voters
     # Self-healing adds several at once.
-    if not departing and not change.departing and wished < arriving:
-        filling, ours = [member for member in filling if member.node in wished], True
+    if not departing and not change.departing and desired < arriving:
+        filling, ours = [member for member in filling if member.node in desired], True
     if not ours:
         parts = [f"adding {node}" for node in sorted(arriving)]
         parts += [f"removing {node}" for node in sorted(departing)]
@@ -309,10 +309,10 @@ def _impossible(change: MemberChange, group: ReplicaStatus, seen: Seen) -> Refus
         return Refuse(
             f"{title(change.gid)} would have {count} replicas, but the limit is {VOTERS_MAX}"
         )
-    alive = sum(_lives(member, group, seen) for member in staying)
+    alive = sum(_is_intact(member, group, seen) for member in staying)
     reason = quorum_risk(count, alive + len(missing))  # New voters catch up before they count.
     if reason:
-        dead = [member.node for member in staying if not _lives(member, group, seen)]
+        dead = [member.node for member in staying if not _is_intact(member, group, seen)]
         return Refuse(f"{title(change.gid)}: {reason}; bring {', '.join(dead)} back first")
     risk = too_few_voters_warning(count, len(seen)) if count < len(group.voters) else ""
     if risk and not change.few_copies:
@@ -344,7 +344,7 @@ def _leaving(change: MemberChange, group: ReplicaStatus, seen: Seen) -> tuple[Me
     )
 
 
-def _lives(member: MemberStatus, group: ReplicaStatus, seen: Seen) -> bool:
+def _is_intact(member: MemberStatus, group: ReplicaStatus, seen: Seen) -> bool:
     """Return whether a member's replica is running and still has everything it acknowledged."""
     replica = _held(member.node, group.gid, seen)
     return (
@@ -400,11 +400,13 @@ def _holds_former(node: str, group: ReplicaStatus, seen: Seen) -> bool:
     return held is not None and held.superseded
 
 
-def _heir(staying: Sequence[MemberStatus], group: ReplicaStatus, seen: Seen) -> MemberStatus | None:
+def _successor(
+    staying: Sequence[MemberStatus], group: ReplicaStatus, seen: Seen
+) -> MemberStatus | None:
     """Return the live remaining voter with the highest applied index, breaking ties by name."""
     best: tuple[int, MemberStatus] | None = None
     for member in sorted(staying, key=lambda member: member.node):
-        if _lives(member, group, seen):
+        if _is_intact(member, group, seen):
             held = _held(member.node, group.gid, seen)
             assert held is not None, "a live member must have a replica"
             if best is None or held.applied > best[0]:
@@ -440,13 +442,13 @@ def outline(change: MemberChange, seen: Seen) -> list[str]:
         case MoveLeader(_, leader, to, _):
             assert found is not None, "a leadership transfer requires a leader"
             lines = [f"{name}: transfer leadership from {leader} to {to}"]
-            return [*lines, *_outlined(change, found[1], name)]
+            return [*lines, *_outline(change, found[1], name)]
         case BeginChange():
             assert found is not None, "a membership change requires a leader"
-            return _outlined(change, found[1], name)
+            return _outline(change, found[1], name)
 
 
-def _outlined(change: MemberChange, group: ReplicaStatus, name: str) -> list[str]:
+def _outline(change: MemberChange, group: ReplicaStatus, name: str) -> list[str]:
     voters = {member.node for member in group.voters}
     renewed = sorted(set(change.arriving) & set(change.departing))
     missing = [node for node in change.arriving if node not in voters or node in renewed]

@@ -39,8 +39,8 @@ def desired_replication(directory: Directory) -> ReplicationFactors:
     The default does not apply to a single-node cluster, which is assumed to be intentional.
     """
     said = replication_factors_in(directory)
-    unsaid = not said.every and auto_grow_enabled(directory) and len(directory.nodes) > 1
-    return said._replace(every=COPIES) if unsaid else said
+    is_unset = not said.every and auto_grow_enabled(directory) and len(directory.nodes) > 1
+    return said._replace(every=COPIES) if is_unset else said
 
 
 def under_replication_warnings(
@@ -55,7 +55,7 @@ def under_replication_warnings(
     """
     if view is None:
         return ()
-    wishes, nodes = desired_replication(view.directory), len(view.directory.nodes)
+    factors, nodes = desired_replication(view.directory), len(view.directory.nodes)
     copies = {int(gid): len(view.members(gid)) for gid in view.config.groups}
     held = [replica for status in statuses for replica in status.replicas if not replica.superseded]
     for replica in sorted(held, key=lambda replica: replica.membership_at):
@@ -63,7 +63,7 @@ def under_replication_warnings(
             copies[replica.gid] = len(replica.voters)
     copies = dict(sorted(copies.items()))
     found = (
-        under_replication_warning(gid, count, wishes.of(gid), nodes)
+        under_replication_warning(gid, count, factors.of(gid), nodes)
         for gid, count in copies.items()
     )
     return tuple(filter(None, found))
@@ -96,22 +96,31 @@ def spare_node_advice(view: View | None, statuses: Sequence[NodeStatus]) -> str:
     )
 
 
-def initial_replication(copies: Mapping[int, int], asked: int, founders: int) -> ReplicationFactors:
+def initial_replication(
+    copies: Mapping[int, int], requested: int, initial_nodes: int
+) -> ReplicationFactors:
     """Infer the replication factors of a cluster whose bootstrap did not record them.
 
     Args:
         copies: The current voter count of the controller and of each group.
-        asked: The value of `--replicas`, or its default.
-        founders: The number of nodes at bootstrap.
+        requested: The value of `--replicas`, or its default.
+        initial_nodes: The number of nodes at bootstrap.
     """
     # Each group started with this many replicas. If it has fewer now, an operator removed some or
     # explicitly requested fewer.
-    given = min(asked, founders)
-    return ReplicationFactors(asked, {gid: count for gid, count in copies.items() if count < given})
+    given = min(requested, initial_nodes)
+    return ReplicationFactors(
+        requested, {gid: count for gid, count in copies.items() if count < given}
+    )
 
 
 async def record_initial_replication(
-    client: ControllerClient, operator: Operator, *, asked: int, founders: int, timeout: float
+    client: ControllerClient,
+    operator: Operator,
+    *,
+    requested: int,
+    initial_nodes: int,
+    timeout: float,
 ) -> bool:
     """Record the bootstrap replication factor in the controller, unless one is already set.
 
@@ -130,9 +139,11 @@ async def record_initial_replication(
     copies = voter_counts((CONTROLLER, *view.config.groups), seen)
     if copies is None:
         return False
-    founded = initial_replication(copies, asked, founders)
+    initial = initial_replication(copies, requested, initial_nodes)
     await client.set_replication_factor(
-        lambda said: said if said.every else ReplicationFactors(asked, {**founded.own, **said.own}),
+        lambda said: (
+            said if said.every else ReplicationFactors(requested, {**initial.own, **said.own})
+        ),
         timeout=timeout,
     )
     return True
@@ -150,29 +161,31 @@ def voter_counts(gids: Iterable[int], seen: Seen) -> dict[int, int] | None:
 
 
 def factors_before_change(
-    change: MemberChange, group: ReplicaStatus, wishes: ReplicationFactors
+    change: MemberChange, group: ReplicaStatus, factors: ReplicationFactors
 ) -> ReplicationFactors:
     """Return factors that keep self-healing from restoring the replicas a change removes."""
     members = {member.node for member in group.voters}
     members |= {member.node for member in group.learners if member.replica in group.promote}
     if change.arriving or not members & set(change.departing):
-        return wishes
+        return factors
     left = sum(member.node not in change.departing for member in group.voters)
-    return wishes if 0 < wishes.of(change.gid) <= left else _with_factor(wishes, change.gid, left)
+    return (
+        factors if 0 < factors.of(change.gid) <= left else _with_factor(factors, change.gid, left)
+    )
 
 
-def factors_after_change(gid: int, copies: int, wishes: ReplicationFactors) -> ReplicationFactors:
+def factors_after_change(gid: int, copies: int, factors: ReplicationFactors) -> ReplicationFactors:
     """Return the factors after replicas were added to a group.
 
     A per-group override is raised to the new replica count, and is dropped once that count reaches
     the cluster-wide factor.
     """
-    if not 0 < wishes.own.get(gid, 0) < copies:
-        return wishes
-    if copies < wishes.every:
-        return _with_factor(wishes, gid, copies)
-    return wishes._replace(own={of: count for of, count in wishes.own.items() if of != gid})
+    if not 0 < factors.own.get(gid, 0) < copies:
+        return factors
+    if copies < factors.every:
+        return _with_factor(factors, gid, copies)
+    return factors._replace(own={of: count for of, count in factors.own.items() if of != gid})
 
 
-def _with_factor(wishes: ReplicationFactors, gid: int, copies: int) -> ReplicationFactors:
-    return wishes._replace(own={**wishes.own, gid: copies})
+def _with_factor(factors: ReplicationFactors, gid: int, copies: int) -> ReplicationFactors:
+    return factors._replace(own={**factors.own, gid: copies})

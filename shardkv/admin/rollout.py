@@ -90,11 +90,11 @@ def started_first(target: StatefulSet, seen: Seen) -> list[str]:
 def check_health(target: StatefulSet, found: Observation) -> Wait | Complete:
     """Report what must recover before the rolling update may begin."""
     pending = started_first(target, found.seen)
-    excused = {gid for node in pending for gid in groups_on(node, found.seen)}
+    exempt = {gid for node in pending for gid in groups_on(node, found.seen)}
     ignored = {*pending, *target.removed(found.seen)}
     rest = {
         node: status
-        and status._replace(replicas=tuple(r for r in status.replicas if r.gid not in excused))
+        and status._replace(replicas=tuple(r for r in status.replicas if r.gid not in exempt))
         for node, status in found.seen.items()
         if node not in ignored
     }

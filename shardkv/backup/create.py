@@ -126,7 +126,7 @@ class BackupCreator:
         self._controller = controller
         self._rate = rate
         self._progress = progress
-        self._told = ""
+        self._reported = ""
         self._whole = True  # whether cross-group transactions are possible
         self.bytes = 0  # bytes read for the current cut
 
@@ -151,11 +151,11 @@ class BackupCreator:
             try:
                 view = await self._controller.newest()
                 seen = await self._observe(view)
-                stood = await self._stand_still(view, seen, TRANSACTION_PAUSE_SECONDS)
-                self._whole = any(one.level >= LEVEL_OVER_GROUPS for one in stood.values())
+                paused = await self._stand_still(view, seen, TRANSACTION_PAUSE_SECONDS)
+                self._whole = any(one.level >= LEVEL_OVER_GROUPS for one in paused.values())
                 await self._open_all(view, seen, sources)
                 self._check_settled(view, sources)
-                if self._whole and await self._stand_still(view, seen, 0.0) != stood:
+                if self._whole and await self._stand_still(view, seen, 0.0) != paused:
                     raise _TryAgain("cross-group transactions were in flight")
                 cuts, reads = cuts + 1, True
                 contents = await self._read_all(view, sources, sink)
@@ -179,8 +179,8 @@ class BackupCreator:
                     f"no consistent cut within {settle_seconds:g} s: {reason}. Nothing was "
                     "written; retry later, or use a longer --wait"
                 )
-            if reason != self._told:
-                self._told = reason
+            if reason != self._reported:
+                self._reported = reason
                 self._progress(f"waiting: {reason}")
             await asyncio.sleep(PAUSE_SECONDS)
 
@@ -190,8 +190,8 @@ class BackupCreator:
         self, view: View, seen: Seen, seconds: float
     ) -> dict[GroupId, LeaderState]:
         """Pause cross-group transactions (0 seconds resumes) and return each leader's state."""
-        asked = [self._stand(seen, gid, seconds) for gid in view.config.groups]
-        return dict(zip(view.config.groups, await asyncio.gather(*asked), strict=True))
+        requests = [self._stand(seen, gid, seconds) for gid in view.config.groups]
+        return dict(zip(view.config.groups, await asyncio.gather(*requests), strict=True))
 
     async def _stand(self, seen: Seen, gid: GroupId, seconds: float) -> LeaderState:
         for node, status in seen.items():
@@ -201,7 +201,7 @@ class BackupCreator:
             question = PauseTransactions(gid, int(seconds * 1000))
             to = Address(self._addresses[node])
             try:
-                stood = await answer_of(
+                paused = await answer_of(
                     self._transport, to, STILL, LeaderState, question, seconds=CALL_SECONDS
                 )
             except Refused as refusal:
@@ -210,15 +210,15 @@ class BackupCreator:
                 raise _TryAgain(f"group {gid}: {refusal.message}") from None
             except (RpcError, BadAdmin) as error:
                 raise _TryAgain(f"group {gid}: {node}: {error}") from None
-            if stood.waiting:
-                shard, home = stood.waiting[0]
+            if paused.waiting:
+                shard, home = paused.waiting[0]
                 raise _TryAgain(
                     f"shard {shard} of group {gid} is waiting for shard {home} to resolve a "
                     "transaction"
                 )
-            if stood.unsettled:
-                raise _TryAgain(f"{stood.unsettled} shards of group {gid} are migrating")
-            return stood
+            if paused.unsettled:
+                raise _TryAgain(f"{paused.unsettled} shards of group {gid} are migrating")
+            return paused
         raise _TryAgain(f"group {gid} has no leader")
 
     async def _open_all(

@@ -80,14 +80,14 @@ async def complete_restore(
     plan = pending_plan(directory)
     if plan is None:
         return
-    told = ""
+    reported = ""
     while True:
         try:
             await _attempt(plan, client, transport)
             break
         except (ShardKVError, ShardCtrlerError) as error:
-            if str(error) != told:
-                told = str(error)
+            if str(error) != reported:
+                reported = str(error)
                 progress(f"the restore is not complete yet: {error}")
         await asyncio.sleep(PAUSE_SECONDS)
     (directory / PLAN_FILE).unlink()

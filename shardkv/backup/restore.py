@@ -74,7 +74,7 @@ from shardctrler.types import (
 )
 from shardkv.access.table import UserIndex
 from shardkv.admin.cluster_init import (
-    FOUNDED,
+    BOOTSTRAPPED_FILE,
     NODES_MAX,
     REPLICAS_DEFAULT,
     ClusterOptions,
@@ -129,11 +129,11 @@ class GroupBootstrap:
     """The first replica of a restored group, which is its only voter."""
 
     record: ReplicaRecord
-    founder: Member
+    first_member: Member
 
     @property
     def membership(self) -> Membership:
-        return Membership(voters=(self.founder,), next_id=ReplicaId(self.founder.id + 1))
+        return Membership(voters=(self.first_member,), next_id=ReplicaId(self.first_member.id + 1))
 
 
 def restore_to(
@@ -273,7 +273,7 @@ def _names(manifest: Manifest, shape: RestoreOptions, old: Directory) -> tuple[s
     for name in names:
         try:
             values.name(name)
-            if name in (cluster_file.GROWING, FOUNDED):
+            if name in (cluster_file.GROWING, BOOTSTRAPPED_FILE):
                 raise ValueError("is reserved for a file of `shardkv up`")
         except ValueError as error:
             raise ConfigError(
@@ -321,13 +321,13 @@ def _fill(
             carried_over = sources.render(settings, "Settings restored from the backup.")
             cluster_file.replace_file(own, own.read_text("utf-8") + carried_over)
         cluster_file.replace_file(aside / name / cluster_file.RESTORED, "")
-    births = {
+    bootstraps = {
         GroupId(gid): _group_bootstrap(GroupId(gid), nodes[0], file)
         for gid, nodes in ((0, file.controller), *file.groups.items())
     }
     infos = {
-        gid: GroupInfo(birth.record.uuid, (_founder_as_member(birth, file),))
-        for gid, birth in births.items()
+        gid: GroupInfo(birth.record.uuid, (_as_first_member(birth, file),))
+        for gid, birth in bootstraps.items()
         if gid != CONTROLLER
     }
     nodes = {
@@ -337,8 +337,8 @@ def _fill(
     # The controller comes first: its newest configuration goes into every group's rows.
     newest: ShardConfig | None = None
     for group in manifest.groups:
-        birth = births[GroupId(group.gid)]
-        identity = NodeIdentity(bytes.fromhex(file.cluster), birth.founder.node)
+        birth = bootstraps[GroupId(group.gid)]
+        identity = NodeIdentity(bytes.fromhex(file.cluster), birth.first_member.node)
 
         def rewrite(rows: Rows, gid: int = group.gid) -> None:
             nonlocal newest
@@ -349,8 +349,8 @@ def _fill(
                 rewrite_group(rows, newest)
 
         asyncio.run(
-            _plant_in(
-                aside / birth.founder.node,
+            _create_replica_in(
+                aside / birth.first_member.node,
                 identity,
                 birth,
                 group,
@@ -358,7 +358,7 @@ def _fill(
                 rewrite,
             )
         )
-        progress(f"group {group.gid}: {group.rows} rows on {birth.founder.node}")
+        progress(f"group {group.gid}: {group.rows} rows on {birth.first_member.node}")
 
 
 def _group_bootstrap(gid: GroupId, node: str, file: ClusterFile) -> GroupBootstrap:
@@ -368,11 +368,11 @@ def _group_bootstrap(gid: GroupId, node: str, file: ClusterFile) -> GroupBootstr
     return GroupBootstrap(record, Member(BOOTSTRAP_NODE, NodeId(node), file.nodes[node].peer))
 
 
-def _founder_as_member(birth: GroupBootstrap, file: ClusterFile) -> GroupMember:
-    return GroupMember(birth.founder.node, file.nodes[birth.founder.node].client)
+def _as_first_member(birth: GroupBootstrap, file: ClusterFile) -> GroupMember:
+    return GroupMember(birth.first_member.node, file.nodes[birth.first_member.node].client)
 
 
-async def _plant_in(
+async def _create_replica_in(
     directory: Path,
     identity: NodeIdentity,
     birth: GroupBootstrap,
@@ -416,8 +416,8 @@ async def create_first_replica(
     staging = data.stage(meta)
     for chunk in chunks:
         staging.add(chunk)
-        relief = data.relief
-        await (asyncio.sleep(0) if relief is None else asyncio.shield(relief))
+        backpressure = data.backpressure
+        await (asyncio.sleep(0) if backpressure is None else asyncio.shield(backpressure))
     await staging.install()
     rows = data.overlay()
     rewrite(rows)

@@ -117,9 +117,9 @@ def _check_files(path: Path, manifest: Manifest, *, may_lack: bool) -> None:
 
 
 def _delete(path: Path, manifest: Manifest) -> None:
-    doomed = path.rename(path.with_suffix(DELETING))
-    sync_directory(doomed.parent)
+    renamed = path.rename(path.with_suffix(DELETING))
+    sync_directory(renamed.parent)
     for name in (*(group.name for group in manifest.groups), files.LOCK, manifests.NAME):
-        (doomed / name).unlink(missing_ok=True)
+        (renamed / name).unlink(missing_ok=True)
     with suppress(FileNotFoundError):  # A concurrent run finished the deletion.
-        doomed.rmdir()
+        renamed.rmdir()

@@ -55,7 +55,7 @@ class Groups(Protocol):
         """
         ...
 
-    def stands_at(self, gid: GroupId) -> int:
+    def at_config(self, gid: GroupId) -> int:
         """Return a group's applied configuration number, or the controller's newest."""
         ...
 
@@ -119,12 +119,12 @@ class BackupService:
         gid = GroupId(question.gid)
         try:
             async with asyncio.timeout(BARRIER_SECONDS):
-                stood = await self._groups.stand_still(gid, question.ms / 1000)
+                paused = await self._groups.stand_still(gid, question.ms / 1000)
         except (RaftError, TimeoutError) as error:
             raise Refused("UNAVAILABLE", f"group {gid}: {str(error) or 'timed out'}") from None
-        if stood is None:
+        if paused is None:
             raise Refused("UNAVAILABLE", f"this node is not the leader of group {gid}")
-        return stood
+        return paused
 
     async def _open(self, question: OpenSnapshot) -> SnapshotOpened:
         gid = GroupId(question.gid)
@@ -160,7 +160,7 @@ class BackupService:
             index,
             term,
             replica.core.term,
-            self._groups.stands_at(gid),
+            self._groups.at_config(gid),
             self._groups.unsettled(gid),
         )
 

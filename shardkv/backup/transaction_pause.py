@@ -29,7 +29,7 @@ async def stand_still(server: GroupServer, seconds: float) -> LeaderState | None
     """
     loop = asyncio.get_running_loop()
     until = loop.time() + PARTICIPANTS_SECONDS
-    server.door.stand_still(seconds)
+    server.proposal_filter.stand_still(seconds)
     while True:
         await server.rsm.read()
         if not server.rsm.leads:

@@ -138,10 +138,10 @@ async def _take(request: Request, writer: files.BackupWriter, rate: int, wait: f
         for line in await not_backed_up(reached):
             _tell(line)
         settings = await _settings_of(reached)
-        taker = BackupCreator(reached.transport, client, RateLimit(rate * MIB), _tell)
-        watch = asyncio.get_running_loop().create_task(_watch(taker))
+        creator = BackupCreator(reached.transport, client, RateLimit(rate * MIB), _tell)
+        watch = asyncio.get_running_loop().create_task(_watch(creator))
         try:
-            cut = await taker.take(writer, settle_seconds=wait)
+            cut = await creator.take(writer, settle_seconds=wait)
             made = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
             manifest = writer.finish(cut, cluster=reached.cluster, made=made, settings=settings)
         finally:
@@ -158,9 +158,9 @@ async def _settings_of(reached: ClusterConnection) -> Carried | None:
     nodes = {status.client: name for name, status in found.seen.items() if status is not None}
 
     async def settings_at(to: str) -> tuple[Carried | None, Carried | None]:
-        told = await ask(reached.transport, to, SETTINGS, NodeSettings, seconds=CALL_SECONDS)
-        if told is not None:
-            return dict(told.items), None
+        reply = await ask(reached.transport, to, SETTINGS, NodeSettings, seconds=CALL_SECONDS)
+        if reply is not None:
+            return dict(reply.items), None
         about = await ask(reached.transport, to, ABOUT, HintQueueStatus, seconds=CALL_SECONDS)
         return None, None if about is None else {"keep_writes": prefixes_of([about])}
 
@@ -185,13 +185,13 @@ async def _settings_of(reached: ClusterConnection) -> Carried | None:
     return merged([common, *({**common, **one} for one in partial)])
 
 
-async def _watch(taker: BackupCreator) -> None:
+async def _watch(creator: BackupCreator) -> None:
     """Report the number of bytes read, once per second."""
     said = 0
     while True:
         await asyncio.sleep(PROGRESS_SECONDS)
-        if taker.bytes != said:
-            said = taker.bytes
+        if creator.bytes != said:
+            said = creator.bytes
             _tell(f"{said / MIB:.0f} MiB")
 
 

@@ -191,7 +191,7 @@ async def measure(store: Store, load: Workload, rng: Random) -> Measurements:
 
     async def client(chance: Random) -> None:
         nonlocal errors
-        while (asked := clock()) < until:
+        while (started := clock()) < until:
             key = _key(load, chance.randrange(load.keys))
             try:
                 if chance.random() < load.gets:
@@ -201,7 +201,7 @@ async def measure(store: Store, load: Workload, rng: Random) -> Measurements:
             except ShardKVError:
                 errors += 1
             else:
-                took.append(int((clock() - asked) * 1e6))
+                took.append(int((clock() - started) * 1e6))
 
     await asyncio.gather(*(client(Random(rng.random())) for _ in range(load.clients)))
     seconds, used = clock() - begun, time.process_time() - used
@@ -419,15 +419,15 @@ async def _several(
         if share
     ]
     try:
-        patience = load.seconds + request.timeout + LATE_SECONDS
-        async with asyncio.timeout(patience):
+        timeout = load.seconds + request.timeout + LATE_SECONDS
+        async with asyncio.timeout(timeout):
             await asyncio.gather(*(_line(child) for child in children))
             for child in children:
                 assert child.stdin is not None
                 child.stdin.write(b"\n")
             printed = await asyncio.gather(*(child.communicate() for child in children))
     except TimeoutError:
-        raise Unavailable(f"the client processes did not finish within {patience:g} s") from None
+        raise Unavailable(f"the client processes did not finish within {timeout:g} s") from None
     finally:
         for child in children:
             if child.returncode is None:

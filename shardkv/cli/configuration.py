@@ -295,28 +295,28 @@ def copies(request: Request, number: int | None, group: int | None, dry_run: boo
                 )
             view = await client.newest(timeout=request.timeout)
             if number is None:
-                wishes = desired_replication(view.directory)
+                factors = desired_replication(view.directory)
             else:
-                wishes = updated_replication_factors(
+                factors = updated_replication_factors(
                     replication_factors_in(view.directory), number, group
                 )  # the new value, even in a dry run
             seen = (await reached.survey()).seen
             gids = [gid for gid in (CONTROLLER, *view.config.groups) if group in (None, gid)]
             leaders = {int(gid): leader_of(gid, seen) for gid in gids}
-            return wishes, {
+            return factors, {
                 gid: len(found[1].voters) if found is not None else None
                 for gid, found in leaders.items()
             }
 
-    wishes, there = run(work(), write=number is not None and not dry_run)
+    factors, there = run(work(), write=number is not None and not dry_run)
     if request.as_json:
-        groups = {str(gid): {"copies": n, "wished": wishes.of(gid)} for gid, n in there.items()}
-        print_json({"wished": wishes.every, "groups": groups})
+        groups = {str(gid): {"copies": n, "wished": factors.of(gid)} for gid, n in there.items()}
+        print_json({"wished": factors.every, "groups": groups})
         return
     for gid, count in there.items():
-        wished = wishes.of(gid)
+        desired = factors.of(gid)
         has = "has no leader" if count is None else f"has {count} replica{'s' * (count != 1)}"
-        words = f"replication factor {wished}" if wished else "replication factor not set"
+        words = f"replication factor {desired}" if desired else "replication factor not set"
         sys.stdout.write(f"{name_of(gid)} {has}, {words}\n")
 
 

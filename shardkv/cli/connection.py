@@ -129,7 +129,7 @@ def _secret_instead(login: Login, found: ClusterInfo) -> bytes:
 async def _found(request: Request, addresses: Sequence[str], tls: Tls | None) -> ClusterInfo:
     try:
         return await find_cluster(
-            addresses, timeout=request.timeout, tls=tls, again=request.is_patient
+            addresses, timeout=request.timeout, tls=tls, again=request.retries_connect
         )
     except Unavailable as error:
         raise all_down(addresses, error) from error
@@ -153,27 +153,27 @@ async def connect_cluster(
         login: Credentials to use instead of those in the request.
     """
     if request.as_node is not None:
-        asker = _as_node(request, request.as_node)
+        caller = _as_node(request, request.as_node)
     else:
-        asker = _ConnectionOptions(
+        caller = _ConnectionOptions(
             name, request.addresses(), request.tls(), login or request.login()
         )
-    addresses = asker.addresses
-    tls = asker.files.dialling() if asker.files is not None else None
-    if asker.login is not None:
-        asker.login.check(addresses, tls)
+    addresses = caller.addresses
+    tls = caller.files.dialling() if caller.files is not None else None
+    if caller.login is not None:
+        caller.login.check(addresses, tls)
     found = await _found(request, addresses, tls)
-    if asker.login is not None and (secret := _secret_instead(asker.login, found)):
-        asker = asker._replace(login=None, node_secret=secret)
-    if asker.login is not None:
-        login = await with_stored_spelling(asker.login, found, tls, addresses, STATUS_SECONDS)
+    if caller.login is not None and (secret := _secret_instead(caller.login, found)):
+        caller = caller._replace(login=None, node_secret=secret)
+    if caller.login is not None:
+        login = await with_stored_spelling(caller.login, found, tls, addresses, STATUS_SECONDS)
         shown = await credential_for(login, found, tls)
     else:
-        shown = node_secret.proof(asker.node_secret, found.cluster, asker.name)
-    transport = GrpcTransport(found.cluster, asker.name, tls=tls, credential=shown)
+        shown = node_secret.proof(caller.node_secret, found.cluster, caller.name)
+    transport = GrpcTransport(found.cluster, caller.name, tls=tls, credential=shown)
     reached = ClusterConnection(transport, addresses, found.cluster)
     try:
-        if shown is not None and asker.login is not None:
+        if shown is not None and caller.login is not None:
             reached = replace(
                 reached, who=await fetch_identity(transport, addresses, STATUS_SECONDS)
             )

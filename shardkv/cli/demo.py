@@ -161,7 +161,7 @@ def check_total(rows: Sequence[Row]) -> None:
         )
 
 
-FOUNDERS: Final = 3
+INITIAL_NODES: Final = 3
 NODES: Final = 6
 """Total number of nodes, including those that join later."""
 SHARDS: Final = 64
@@ -246,7 +246,7 @@ class Cluster:
         for node in self._joined:
             await self.restart(node)
         self._up = await _shardkv(
-            "up", "--data", str(self.directory), "--nodes", str(FOUNDERS),
+            "up", "--data", str(self.directory), "--nodes", str(INITIAL_NODES),
             "--shards", str(SHARDS), "--base-port", str(self._base_port),
             stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip
@@ -270,7 +270,7 @@ class Cluster:
 
     async def grow(self) -> None:
         """Add the remaining nodes with the commands that an operator would use."""
-        for node in list(self.clients)[FOUNDERS:]:
+        for node in list(self.clients)[INITIAL_NODES:]:
             made = await _shardkv(
                 "init", "--data", str(self.directory / node), "--node", node,
                 "--client", self.clients[node], "--join", self.clients["n1"], "--timeout", "60",
@@ -458,7 +458,7 @@ class Demo:
         size = sum(map(len, contents.values()))
         self._tell(f"{len(contents):,} source files from Python's standard library, {size:,} bytes")
         await self._cluster.start()
-        self._tell(f"ready: {FOUNDERS} nodes, with one group that owns all {SHARDS} shards")
+        self._tell(f"ready: {INITIAL_NODES} nodes, with one group that owns all {SHARDS} shards")
         file = self._cluster.file
         files = tls.of_environment(sources.environment())
         async with AsyncExitStack() as stack:
@@ -594,14 +594,14 @@ class Demo:
 
     async def _until(self, what: str, look: Callable[[], Awaitable[T | None]], load: Workload) -> T:
         """Poll `look` and return its first truthy result."""
-        began = told = time.monotonic()
+        began = reported_at = time.monotonic()
         while not (found := await look()):
             load.check()
             now = time.monotonic()
             if now - began > STEP_SECONDS:
                 raise DemoFailed(f"timed out after {STEP_SECONDS:g} s waiting for {what}")
-            if now - told > QUIET_SECONDS:
-                told = now
+            if now - reported_at > QUIET_SECONDS:
+                reported_at = now
                 self._tell(f"... waiting for {what}")
             await asyncio.sleep(POLL_SECONDS)
         return found
@@ -657,11 +657,11 @@ async def check_files(
         row = await retry_until_answered(partial(clerk.get_row, key), reads=True)
         if row.value != data:
             raise DemoFailed(f"{os.fsdecode(key)} does not contain the bytes that were written")
-        told = files.versions.get(key, 0)
-        if row.version < told or (row.version > told and key not in files.unknown):
+        acknowledged = files.versions.get(key, 0)
+        if row.version < acknowledged or (row.version > acknowledged and key not in files.unknown):
             raise DemoFailed(
                 f"{os.fsdecode(key)} is at version {row.version}, but its last write returned "
-                f"version {told}"
+                f"version {acknowledged}"
             )
 
 
@@ -699,8 +699,8 @@ def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int
         say(f"FAILED: {keep} is not empty; the demo needs an empty directory for a new cluster")
         return 1
     directory = (keep or Path(tempfile.mkdtemp(prefix="shardkv-demo-"))).absolute()
-    fate = "kept" if keep else "deleted at the end"
-    say(f"{NODES} nodes in {directory}: up to {ROOM_BYTES / 1e9:g} GB, {fate}")
+    outcome = "kept" if keep else "deleted at the end"
+    say(f"{NODES} nodes in {directory}: up to {ROOM_BYTES / 1e9:g} GB, {outcome}")
     disk = shutil.disk_usage(next(one for one in (directory, *directory.parents) if one.exists()))
     if disk.free < ROOM_BYTES + disk.total / 20:  # Nodes reject writes below 5% free space.
         say(
@@ -720,8 +720,8 @@ def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
             status = runner.run(_run(directory, base_port, say))
-        was_founded = (directory / cluster_file.NAME).exists()
-        stays = keep is not None or (status != 0 and was_founded)
+        was_initialized = (directory / cluster_file.NAME).exists()
+        stays = keep is not None or (status != 0 and was_initialized)
     except KeyboardInterrupt:  # An interrupted run leaves nothing to investigate.
         stays = keep is not None
         raise

@@ -198,9 +198,9 @@ class Explainer:
                 )
             case _:
                 lines.append(f"the shard's phase on group {gid} is {state}")
-        troubles = self._group_problems(gid, leader, group)
-        healthy = state == "serving" and not troubles
-        return Explanation(target, state, healthy, where, (*lines, *troubles))
+        problems = self._group_problems(gid, leader, group)
+        healthy = state == "serving" and not problems
+        return Explanation(target, state, healthy, where, (*lines, *problems))
 
     def _source_serves(self, gid: int, shard: int) -> bool:
         found = leader_of(gid, self._seen)
@@ -250,7 +250,7 @@ class Explainer:
             lines += self._outage(gid)
             return Explanation(target, "leaderless", False, where, tuple(lines))
         leader, group = found
-        troubles = self._group_problems(gid, leader, group)
+        problems = self._group_problems(gid, leader, group)
         where = {
             "leader": leader,
             "nodes": [member.node for member in group.voters],
@@ -267,8 +267,8 @@ class Explainer:
                     "to it"
                 )
         lines += [f"next: {self._report.step}"] if self._concerns(gid) and self._report else []
-        state = "degraded" if troubles else "whole"
-        return Explanation(target, state, not troubles, where, (*lines, *troubles))
+        state = "degraded" if problems else "whole"
+        return Explanation(target, state, not problems, where, (*lines, *problems))
 
     def _outage(self, gid: int) -> list[str]:
         return [self._outages[gid]] if self._outages.get(gid) else []
@@ -334,16 +334,16 @@ class Explainer:
         state = health.health if health is not None else "unknown"
         where: dict[str, object] = {"groups": member_of}
         lines = [f"member of groups {', '.join(map(str, member_of)) or 'none'}"]
-        troubles = []
+        problems = []
         if status is not None:
             where |= {"client": status.client, "leads": _leads(status)}
             lines.insert(0, f"{status.state}, pid {status.pid}, clients connect at {status.client}")
             lines.append(f"leads groups {', '.join(map(str, _leads(status))) or 'none'}")
-            troubles += self._replica_problems(status, member_of)
+            problems += self._replica_problems(status, member_of)
         else:
-            troubles.append(self._silence(node))
+            problems.append(self._silence(node))
         if health is None:
-            troubles.append(
+            problems.append(
                 "; ".join(
                     (
                         "the node's health is unknown because the controller has no leader",
@@ -355,38 +355,38 @@ class Explainer:
             )
         else:
             if status is not None and health.health != "alive":
-                troubles.append(
+                problems.append(
                     "the node responds to this command, but the controller leader cannot reach it"
                 )
-            if not health.roomy:
-                troubles.append(
+            if not health.has_disk_space:
+                problems.append(
                     "free disk space is below free_percent_min, so the node rejects client writes"
                 )
             if not health.quick:
-                troubles.append(
+                problems.append(
                     "the disk has recently been slow, so no leadership is transferred to this node"
                 )
         if self._report is not None:
             lines += [f"next: {self._report.step}"] if _names(self._report.step, node) else []
-            troubles += [
+            problems += [
                 line
                 for line in self._report.why
                 if _names(line, node) and not line.startswith(node)
             ]
-        healthy = not troubles and state == "alive"
-        return Explanation(target, state, healthy, where, (*lines, *troubles))
+        healthy = not problems and state == "alive"
+        return Explanation(target, state, healthy, where, (*lines, *problems))
 
     def _members(self, gid: int) -> list[str]:
         """Return a group's nodes according to its leader, or else its most up-to-date replica."""
         found = leader_of(gid, self._seen)
-        told = [
+        descriptions = [
             replica
             for status in self._seen.values()
             if status is not None
             for replica in status.replicas
             if replica.gid == gid and not replica.superseded
         ]
-        by = max(told, key=lambda one: (one.membership_at, one.last), default=None)
+        by = max(descriptions, key=lambda one: (one.membership_at, one.last), default=None)
         newest = found[1] if found is not None else by
         return [m.node for m in (*newest.voters, *newest.learners)] if newest is not None else []
 
@@ -574,7 +574,7 @@ def health_json(report: HealthReport) -> Mapping[str, Any]:
             node.node: {
                 "health": node.health,
                 "silent_seconds": node.silent_ms / 1000,
-                "roomy": bool(node.roomy),
+                "roomy": bool(node.has_disk_space),
                 "quick": bool(node.quick),
                 "leads": node.leads,
                 "replicas": node.replicas,
@@ -603,7 +603,7 @@ def format_disk_problem(report: HealthReport, node: str) -> tuple[str, ...]:
     found = next((one for one in report.nodes if one.node == node), None)
     if found is None:
         return ()
-    full = () if found.roomy else ("disk full",)
+    full = () if found.has_disk_space else ("disk full",)
     return full if found.quick else (*full, "disk slow")
 
 

@@ -149,7 +149,8 @@ class _NewFile(Output):
         if ".." in directory.parts:
             raise usage_error(f"{shown(str(directory))}: the path must not contain '..'")
         self._path = directory.resolve()
-        self._told = directory / NAME  # For messages, which would truncate a long absolute path.
+        # For messages, which would truncate a long absolute path.
+        self._display_path = directory / NAME
         self._partial = PARTIAL + secrets.token_hex(4)
         self._made = False
         with contextlib.suppress(FileExistsError):
@@ -212,7 +213,7 @@ class _NewFile(Output):
                 self._path.rmdir()
 
     def _already(self) -> Exception:
-        return refused(f"{shown(str(self._told))} already exists; choose another directory")
+        return refused(f"{shown(str(self._display_path))} already exists; choose another directory")
 
 
 def _exists(name: str, directory: int) -> bool:
@@ -292,11 +293,11 @@ def export(
         _tell(request, *run(work))
         return
     try:
-        told = run(work)
+        summary = run(work)
     except OSError as error:
         raise output.lost(error) from error
     with redirect_stdout(sys.stderr):
-        _tell(request, *told)
+        _tell(request, *summary)
 
 
 def _tell(request: Request, result: ExportResult, seconds: float) -> None:

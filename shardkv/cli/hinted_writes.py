@@ -30,9 +30,9 @@ async def hinted_writes_by_node(
     return {about.node: about for about in answers.values() if isinstance(about, HintQueueStatus)}
 
 
-def prefixes_of(abouts: Iterable[HintQueueStatus]) -> tuple[str, ...]:
+def prefixes_of(statuses: Iterable[HintQueueStatus]) -> tuple[str, ...]:
     """Return the union of the nodes' hinted handoff prefixes, in the syntax of the setting."""
-    return tuple(sorted({prefix or EVERY_KEY for about in abouts for prefix in about.prefixes}))
+    return tuple(sorted({prefix or EVERY_KEY for about in statuses for prefix in about.prefixes}))
 
 
 def prefix_mismatches(kept: Mapping[str, HintQueueStatus]) -> list[str]:

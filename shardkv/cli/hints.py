@@ -205,11 +205,11 @@ def corrected(typed: str, known: Iterable[str]) -> str:
     typed = typed.lower().replace("_", "-")
     if typed in words:
         return typed
-    near = [word for word in words if len(typed) >= 3 and _is_slip(typed, word)]
+    near = [word for word in words if len(typed) >= 3 and _is_typo(typed, word)]
     return near[0] if len(near) == 1 else ""
 
 
-def _is_slip(typed: str, word: str) -> bool:
+def _is_typo(typed: str, word: str) -> bool:
     """Allow two swapped letters, one wrong or extra letter, or up to two missing ones.
 
     Except in a swap, the first letter must match: `stop` is not a misspelling of `top`.

@@ -264,8 +264,8 @@ def get(
         raise absent
     if request.as_json:
         fields = text_fields("key", name) | text_fields("value", row.value)
-        life = {"ttl": row.remaining} if isinstance(row, Living) else {}
-        print_json({**fields, "version": row.version, **life})
+        ttl_info = {"ttl": row.remaining} if isinstance(row, Living) else {}
+        print_json({**fields, "version": row.version, **ttl_info})
         return
     if isinstance(row, Living):
         left = row.remaining
@@ -426,16 +426,16 @@ def delete(
 
         delete_and_report(request, names)
         return
-    keepers: set[str] = set()
+    hint_nodes: set[str] = set()
 
     async def delete_one(kv: "Clerk", name: bytes) -> None:
         if allows_hinted_write(consistency, if_version, request_id):
-            keepers.add((await kv.write_or_keep(name, None)).kept_by)
+            hint_nodes.add((await kv.write_or_keep(name, None)).kept_by)
         else:
             await kv.delete(name, if_version=if_version, once=_name_bytes(request_id))
 
     run(_with_store(request, lambda kv: _each(names, partial(delete_one, kv))), write=True)
-    if by := ", ".join(sorted(keepers - {""})):
+    if by := ", ".join(sorted(hint_nodes - {""})):
         print_result(request, {"deleted": True, "kept_by": by}, f"kept on {by}\n")
     else:
         print_result(request, {"deleted": True}, "")
@@ -751,12 +751,12 @@ def _show(request: Request, name: bytes) -> None:
 
     async def work() -> "TtlResult":
         async with request.store() as store:
-            return await store.life(name)
+            return await store.get_ttl(name)
 
-    life = run(work())
-    if not life.version:
+    ttl_info = run(work())
+    if not ttl_info.version:
         raise not_found(name)
-    left = None if life.left_ms is None else life.left_ms / 1000
+    left = None if ttl_info.left_ms is None else ttl_info.left_ms / 1000
     if request.as_json:
         print_json({"ttl": left})
     else:

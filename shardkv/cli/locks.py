@@ -134,8 +134,8 @@ async def _list(request: Request) -> None:
     async with connect_cluster(request, "lock") as reached:
         reached.needs_operator()
         clients = [one.client for one in (await reached.survey()).seen.values() if one is not None]
-        told = (await ask_all(reached.transport, clients, LOCKS, Locks)).values()
-    answers = [one for one in told if isinstance(one, Locks)]
+        replies = (await ask_all(reached.transport, clients, LOCKS, Locks)).values()
+    answers = [one for one in replies if isinstance(one, Locks)]
     found = sorted(lock for one in answers for lock in one.named)
     for lock in found:
         if request.as_json:
@@ -146,9 +146,9 @@ async def _list(request: Request) -> None:
             sys.stdout.write(f"{name}\t{value}\t{lock.waiting} waiting\n")
     if more := sum(one.held for one in answers) - len(found):
         click.echo(f"shardkv lock: and {more} more", err=True)
-    if mute := len(told) - len(answers):
+    if mute := len(replies) - len(answers):
         click.echo(
-            f"shardkv lock: {mute} of {len(told)} nodes did not report their locks", err=True
+            f"shardkv lock: {mute} of {len(replies)} nodes did not report their locks", err=True
         )
 
 
@@ -197,7 +197,7 @@ async def _locked(
                         **request.for_commands(),
                     }
                     code = await run_while(
-                        lambda: held.sure_until, command, names, signals, patience=END * ttl
+                        lambda: held.sure_until, command, names, signals, grace_seconds=END * ttl
                     )
                 finally:
                     # Let a signal interrupt the release if the cluster is unresponsive.
@@ -267,7 +267,7 @@ async def _leased(
                     _keep(store, lease, key, value), "an expired lease key will not be rewritten"
                 )
                 code = await run_while(
-                    wait_forever, command, request.for_commands(), signals, patience=ttl / 4
+                    wait_forever, command, request.for_commands(), signals, grace_seconds=ttl / 4
                 )
                 # Let a signal interrupt the cleanup if the cluster is unresponsive.
                 signals.cancel()

@@ -24,7 +24,7 @@ class NodeLiveness(NamedTuple):
     """A node's liveness state, and how long it has been unresponsive."""
 
     node: str
-    standing: str
+    state: str
     silent_seconds: float | None  # None if unknown
     # True if it was unresponsive before this controller leader's first poll
     or_longer: bool = False
@@ -64,23 +64,23 @@ def node_liveness(
 
 def availability_percent(nodes: Sequence[NodeLiveness]) -> float:
     """Return the percentage of nodes that are ALIVE."""
-    alive = sum(node.standing == ALIVE for node in nodes)
+    alive = sum(node.state == ALIVE for node in nodes)
     return 100 * alive / len(nodes) if nodes else 0.0
 
 
 def totals(loads: Iterable[NodeLoad]) -> Totals:
     """Sum the request counters of several nodes."""
-    told = list(loads)
-    reads, writes = sum(one.reads for one in told), sum(one.writes for one in told)
-    micros = sum(one.read_us + one.write_us for one in told)
+    reports = list(loads)
+    reads, writes = sum(one.reads for one in reports), sum(one.writes for one in reports)
+    micros = sum(one.read_us + one.write_us for one in reports)
     average = micros / 1000 / (reads + writes) if reads + writes else None
-    return Totals(len(told), reads, writes, sum(one.rejected for one in told), average)
+    return Totals(len(reports), reads, writes, sum(one.rejected for one in reports), average)
 
 
 def format_health(nodes: Sequence[NodeLiveness]) -> str:
     """Return a line such as `3 nodes: 2 alive, 0 suspect, 1 dead (66.7 % available)`."""
-    counts = {s: sum(n.standing == s for n in nodes) for s in (ALIVE, SUSPECT, DEAD)}
-    words = ", ".join(f"{count} {standing.lower()}" for standing, count in counts.items())
+    counts = {s: sum(n.state == s for n in nodes) for s in (ALIVE, SUSPECT, DEAD)}
+    words = ", ".join(f"{count} {state.lower()}" for state, count in counts.items())
     many = f"{len(nodes)} node" + ("" if len(nodes) == 1 else "s")
     return f"{many}: {words} ({availability_percent(nodes):.1f} % available)"
 
@@ -99,35 +99,37 @@ def format_requests(found: Totals, nodes: int) -> str:
     )
 
 
-def last_seen(vital: NodeLiveness, now: datetime) -> str | None:
+def last_seen(liveness: NodeLiveness, now: datetime) -> str | None:
     """Return the UTC time of a node's last response, to the second, or None if it is unknown."""
-    if vital.silent_seconds is None or vital.or_longer:
+    if liveness.silent_seconds is None or liveness.or_longer:
         return None
-    at = now.astimezone(UTC) - timedelta(seconds=vital.silent_seconds)
+    at = now.astimezone(UTC) - timedelta(seconds=liveness.silent_seconds)
     return at.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def format_last_seen(vital: NodeLiveness, now: datetime) -> str:
+def format_last_seen(liveness: NodeLiveness, now: datetime) -> str:
     """Format the time of a node's last response for display."""
-    if vital.or_longer:
-        return f"more than {vital.silent_seconds:.0f} s ago"
-    at = last_seen(vital, now)
+    if liveness.or_longer:
+        return f"more than {liveness.silent_seconds:.0f} s ago"
+    at = last_seen(liveness, now)
     if at is None:
         return "unknown"
-    return "now" if not vital.silent_seconds else f"{at[11:]} ({vital.silent_seconds:.0f} s ago)"
+    return (
+        "now" if not liveness.silent_seconds else f"{at[11:]} ({liveness.silent_seconds:.0f} s ago)"
+    )
 
 
 def liveness_json(nodes: Sequence[NodeLiveness], now: datetime) -> Mapping[str, Any]:
     """Convert node liveness to JSON."""
     return {
         "total": len(nodes),
-        "alive": sum(node.standing == ALIVE for node in nodes),
-        "suspect": sum(node.standing == SUSPECT for node in nodes),
-        "dead": sum(node.standing == DEAD for node in nodes),
+        "alive": sum(node.state == ALIVE for node in nodes),
+        "suspect": sum(node.state == SUSPECT for node in nodes),
+        "dead": sum(node.state == DEAD for node in nodes),
         "availability_percent": round(availability_percent(nodes), 1),
         "nodes": {
             node.node: {
-                "standing": node.standing,
+                "standing": node.state,
                 "last_seen": last_seen(node, now),
                 "silent_seconds": node.silent_seconds,
             }

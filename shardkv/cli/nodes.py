@@ -309,7 +309,7 @@ def up(
     A node that exits is not restarted; the command to restart it is printed instead. A node that
     you already started manually is part of the cluster but is not stopped with the others.
     """
-    wished = None if file is None else check_for_all(file)
+    expected = None if file is None else check_for_all(file)
     given = {name: text for name, text in flags.items() if text is not None}
     sources.load(flags={"node": "n1", **given})  # Rejects invalid or conflicting prefixes.
     prefixes = given.get("hinted_handoff_prefixes", given.get("keep_writes"))
@@ -322,7 +322,7 @@ def up(
         nodes=nodes,
         groups=groups,
         replicas=replicas,
-        shards=wished if shards is None else shards,
+        shards=expected if shards is None else shards,
         base_port=base_port,
         config=None if file is None else file.absolute(),
         keep_writes=tuple(prefixes.split(",")) if prefixes else (),
@@ -418,7 +418,7 @@ def init(
     # This rejects invalid or inconsistent settings.
     settings = sources.load(flags=given, environment=sources.environment()).config
     file = node_secret_file or settings.node_secret_file
-    told = b"" if file is None else node_secret.read(data, file)
+    secret = b"" if file is None else node_secret.read(data, file)
     location_check.check(data, new=True)
     if node_directory.exists(data):
         # Raises an error that describes the existing node.
@@ -430,7 +430,7 @@ def init(
         return _addresses(node, client or default_address(node, known), peer, http)
 
     def secret_of(cluster: bytes) -> bytes:
-        return told or node_directory.secret_from_sibling_node(data, cluster)
+        return secret or node_directory.secret_from_sibling_node(data, cluster)
 
     found, addresses = run(_ask(request, settings, placed, secret_of))
     node_directory.create(
@@ -545,8 +545,8 @@ async def _ask(
             for name, client in (*status.known, (status.node, status.client))
         }
         if node in known:
-            living = (await statuses(transport, [known[node]]))[known[node]]
-            if isinstance(living, NodeStatus) and living.node == node:
+            node_status = (await statuses(transport, [known[node]]))[known[node]]
+            if isinstance(node_status, NodeStatus) and node_status.node == node:
                 raise refused(
                     f"node {node} is already running at {known[node]}; choose another name"
                 )

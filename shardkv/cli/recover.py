@@ -22,7 +22,7 @@ from shardkv.errors import Unavailable as GroupUnavailable
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.recovery import SurvivingReplica
 from shardkv.recovery import controller_history, lost_shards
-from shardkv.recovery.abandon_group import Abandoner
+from shardkv.recovery.abandon_group import AbandonProcedure
 from shardkv.recovery.abandoned_shards import Losses
 from shardkv.recovery.assessment import (
     Assessment,
@@ -46,7 +46,7 @@ class RecoveryPreview(NamedTuple):
     """A group's surviving replicas, and the known consequences of recovering from them."""
 
     found: Assessment
-    fates: ShardOutcomes | None  # effect on the shards; data groups only
+    outcomes: ShardOutcomes | None  # effect on the shards; data groups only
     missed: MissedChanges | None  # missing configurations; controller only
     lost: Losses | None = None  # data lost if a data group has no survivor
 
@@ -56,7 +56,7 @@ class ReachableCluster(NamedTuple):
 
     client: ControllerClient
     recoverer: Recoverer
-    abandoner: Abandoner
+    procedure: AbandonProcedure
     nodes: dict[str, str]  # name -> client address
     cluster: bytes
     view: View | None  # None if the controller is not responding
@@ -146,7 +146,7 @@ def plan(request: Request, gid: int, directories: tuple[Path, ...]) -> None:
 
     planned = run(work())
     if request.as_json:
-        print_json({**_as_json(planned.found), **_outlook_as_json(planned)})
+        print_json({**_as_json(planned.found), **_preview_as_json(planned)})
     else:
         sys.stdout.write("\n".join(_lines(planned)) + "\n")
 
@@ -192,7 +192,7 @@ def apply(
     left = _read(directories)
     names = () if nodes is None else tuple(nodes.split(","))
     if dry_run:
-        _foretell(request, gid, cluster, left, names, although_former)
+        _print_preview(request, gid, cluster, left, names, although_former)
         return
 
     async def work() -> tuple[str, int]:
@@ -252,7 +252,7 @@ def _growth(gid: int, node: str, names: Sequence[str]) -> str:
     return f"group {gid}: expand to {','.join(_beside(node, names))}"
 
 
-def _foretell(
+def _print_preview(
     request: Request,
     gid: int,
     cluster: str,
@@ -326,7 +326,7 @@ def abandon(
         deadline = asyncio.get_running_loop().time() + request.timeout
         async with _reached(request) as reached:
             _check_cluster(cluster, reached.cluster)
-            number = await reached.abandoner.was_abandoned(
+            number = await reached.procedure.was_abandoned(
                 reached.client, gid, deadline=deadline, lost_too=lost_too
             )
             if number is not None:  # This is a rerun after an interruption.
@@ -334,11 +334,11 @@ def abandon(
             reached.record(gid)
             if dry_run:
                 view = await reached.client.newest()
-                _, lost = await reached.abandoner.to_abandon(
+                _, lost = await reached.procedure.to_abandon(
                     reached.client, view, gid, although_held=although_held, lost_too=lost_too
                 )
                 return view.config.number + 1, lost
-            return await reached.abandoner.abandon(
+            return await reached.procedure.abandon(
                 reached.client,
                 gid,
                 deadline=deadline,
@@ -434,9 +434,9 @@ async def _reached(
         if view is not None:
             nodes |= {str(node): found.client for node, found in view.directory.nodes.items()}
         recoverer = Recoverer(reached.transport, nodes, SystemRandom(), _tell)
-        abandoner = Abandoner(reached.transport, nodes, _tell)
+        procedure = AbandonProcedure(reached.transport, nodes, _tell)
         replicas = tuple(replica for found in left for replica in found.replicas)
-        yield ReachableCluster(client, recoverer, abandoner, nodes, reached.cluster, view, replicas)
+        yield ReachableCluster(client, recoverer, procedure, nodes, reached.cluster, view, replicas)
 
 
 def _read(directories: Sequence[Path]) -> "list[DirectoryContents]":
@@ -474,9 +474,9 @@ def _tell(line: str) -> None:
 async def _planned(reached: ReachableCluster, gid: int) -> RecoveryPreview:
     recoverer, view = reached.recoverer, reached.view
     found = await recoverer.plan(gid, reached.record(gid), reached.left)
-    fates = None if view is None else await recoverer.forgotten(reached.client, view, found)
+    outcomes = None if view is None else await recoverer.forgotten(reached.client, view, found)
     lost = None if found.left else await _lost_with(reached, gid)
-    return RecoveryPreview(found, fates, await recoverer.missed(found), lost)
+    return RecoveryPreview(found, outcomes, await recoverer.missed(found), lost)
 
 
 async def _lost_with(reached: ReachableCluster, gid: int) -> Losses | None:
@@ -484,7 +484,7 @@ async def _lost_with(reached: ReachableCluster, gid: int) -> Losses | None:
     if reached.view is None or gid == CONTROLLER:
         return None
     try:
-        return await reached.abandoner.losses(reached.client, reached.view, gid)
+        return await reached.procedure.losses(reached.client, reached.view, gid)
     except GroupUnavailable as error:
         _tell(f"cannot determine what would be lost: {error}")
         return None
@@ -492,13 +492,13 @@ async def _lost_with(reached: ReachableCluster, gid: int) -> Losses | None:
 
 def _lines(planned: RecoveryPreview) -> list[str]:
     """Format a recovery plan. The last line gives the next command to run."""
-    found, fates, missed, lost = planned
+    found, outcomes, missed, lost = planned
     lines = describe_assessment(found)
     choice = found.choice
     if missed is not None:
         lines[-1:-1] = controller_history.describe_missed_changes(missed)
-    if fates is not None:
-        lines[-1:-1] = lost_shards.describe_shard_outcomes(fates)
+    if outcomes is not None:
+        lines[-1:-1] = lost_shards.describe_shard_outcomes(outcomes)
     elif choice is not None and not found.alive and found.gid != CONTROLLER:
         lines[-1:-1] = [
             f"UNKNOWN: {choice.node} did not report the state of its shards; some may be reset "
@@ -509,24 +509,24 @@ def _lines(planned: RecoveryPreview) -> list[str]:
     return lines
 
 
-def _outlook_as_json(planned: RecoveryPreview) -> dict[str, Any]:
-    _, fates, missed, lost = planned
+def _preview_as_json(planned: RecoveryPreview) -> dict[str, Any]:
+    _, outcomes, missed, lost = planned
     if lost is not None:
         return _losses_as_json(lost)
     if missed is not None:
         return {
-            "stands_at": missed.stands_at,
+            "stands_at": missed.at_config,
             "config": missed.newest,
             "missing_configs": list(missed.nowhere),
         }
-    if fates is None:
+    if outcomes is None:
         return {}
     return {
-        "stands_at": fates.stands_at,
-        "config": fates.newest,
-        "begin_anew": [_forgotten_as_json(one) for one in fates.emptied],
+        "stands_at": outcomes.at_config,
+        "config": outcomes.newest,
+        "begin_anew": [_forgotten_as_json(one) for one in outcomes.emptied],
         "may_begin_anew": [
-            {**_forgotten_as_json(one), "unheard": group} for one, group in fates.unsure
+            {**_forgotten_as_json(one), "unheard": group} for one, group in outcomes.unsure
         ],
     }
 

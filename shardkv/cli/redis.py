@@ -16,8 +16,8 @@ TIMEOUT_SECONDS: Final = 4.0
 """Below the 5 s after which redis-py stops waiting for a reply and sends the command again."""
 
 
-def _print_commands(context: click.Context, _: click.Parameter, is_asked: bool) -> None:
-    if is_asked:
+def _print_commands(context: click.Context, _: click.Parameter, is_set: bool) -> None:
+    if is_set:
         from shardkv.redis.server_commands import SERVED
 
         click.echo(textwrap.fill(" ".join(sorted(SERVED)).upper(), 80))

@@ -98,7 +98,7 @@ def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
         async with _relocation(request, "replace") as relocation:
             changes = await relocation.replacements(old.node, new, old.gid)
             if dry_run:
-                print_outline(request, await relocation.outlined(changes))
+                print_outline(request, await relocation.outline(changes))
             else:
                 await relocation.carry_out(changes)
                 if changes and old.gid is None and old.node != new:
@@ -220,7 +220,7 @@ def wait(request: Request) -> None:
         deadline, said = clock() + request.timeout, ""
         while True:
             try:
-                once = changed(request, timeout=deadline - clock(), is_patient=False)
+                once = changed(request, timeout=deadline - clock(), retries_connect=False)
                 return await _whole(once, deadline)
             except Unfinished:
                 raise
@@ -319,7 +319,7 @@ def _change(request: Request, verb: str, change: MemberChange, dry_run: bool, do
     async def work() -> None:
         async with _relocation(request, verb) as relocation:
             if dry_run:
-                print_outline(request, await relocation.outlined([change]))
+                print_outline(request, await relocation.outline([change]))
             else:
                 await relocation.carry_out([change])
 

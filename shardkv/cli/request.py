@@ -123,7 +123,7 @@ class Request:
     as_json: bool
     given_tls: tuple[str | None, str | None, str | None] = (None, None, None)  # CA, cert, key
     token_file: str | None = None
-    is_patient: bool = False
+    retries_connect: bool = False
     """Whether `--timeout` was explicit, which makes the command wait for nodes to start."""
     as_node: Path | None = None
     """Data directory of a node to authenticate as, overriding any login."""
@@ -169,7 +169,7 @@ class Request:
         addresses = self.addresses()
         try:
             async with aio.connected(
-                addresses, self.timeout, self.tls(), again=self.is_patient, login=self.login()
+                addresses, self.timeout, self.tls(), again=self.retries_connect, login=self.login()
             ) as clerk:
                 if writes and (text := env.environment().get(LOCK)):
                     from shardkv.cli.fenced_by_env import fenced_clerk
@@ -342,8 +342,8 @@ def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]],
         ) -> R:
             tls = (tls_ca, tls_cert, tls_key)
             source = click.get_current_context().get_parameter_source("timeout")
-            is_patient = source is not click.core.ParameterSource.DEFAULT
-            request = Request(endpoints, timeout, as_json, tls, token_file, is_patient)
+            retries_connect = source is not click.core.ParameterSource.DEFAULT
+            request = Request(endpoints, timeout, as_json, tls, token_file, retries_connect)
             return command(request, *args, **kwargs)
 
         return asking

@@ -81,7 +81,7 @@ class _Pods(NamedTuple):
         """Address the remaining pods and the first surplus one; they report all other nodes."""
         hosts = map(self.host, range(self.target.pods + 1))
         endpoints = ",".join(f"{host}:{port}" for host in hosts for port in self.ports)
-        return replace(request, endpoints=endpoints, timeout=CONNECT_SECONDS, is_patient=False)
+        return replace(request, endpoints=endpoints, timeout=CONNECT_SECONDS, retries_connect=False)
 
     async def may_exist(self, ordinal: int) -> bool:
         """Return False only if DNS reports that the pod has no address."""
@@ -282,7 +282,7 @@ async def _until_clear(
         Unfinished: There was still an obstacle after `seconds`.
     """
     clock = asyncio.get_running_loop().time
-    deadline, told, clear = clock() + seconds, "", 0
+    deadline, reported, clear = clock() + seconds, "", 0
     while True:
         reason = await obstacle()
         clear = 0 if reason else clear + 1
@@ -290,8 +290,8 @@ async def _until_clear(
             return
         if reason and clock() >= deadline:
             raise Unfinished(f"timed out waiting for the cluster: {reason}")
-        if reason and reason != told:
-            told = reason
+        if reason and reason != reported:
+            reported = reason
             _tell(verb, f"waiting: {reason}")
         await asyncio.sleep(PAUSE_SECONDS)
 

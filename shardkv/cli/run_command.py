@@ -42,7 +42,7 @@ async def run_while(
     command: Sequence[str],
     more: Mapping[str, str],
     signals: "Signals",
-    patience: float,
+    grace_seconds: float,
     given: bytes | None = None,
 ) -> int | None:
     """Run a program until it exits or its deadline passes.
@@ -50,41 +50,41 @@ async def run_while(
     Args:
         until: Returns the current deadline, on the clock of `supervisor.now`.
         more: Additional environment variables.
-        patience: Seconds from SIGTERM to SIGKILL.
+        grace_seconds: Seconds from SIGTERM to SIGKILL.
         given: The program's standard input, or None to inherit this process's.
 
     Returns:
         The status in the form of `Popen.returncode`, or None if the deadline passed.
     """
     supervisor.adopt_orphans()  # in case the supervisor is killed
-    told, tells = _pipe()
+    read_end, write_end = _pipe()
     heard, says = _pipe()
-    program = (sys.executable, "-I", "-S", supervisor.__file__, str(told), str(says))
+    program = (sys.executable, "-I", "-S", supervisor.__file__, str(read_end), str(says))
     try:
         process = await asyncio.create_subprocess_exec(
-            *(*program, str(_terminal_job()), f"{patience:.3f}", *command),
+            *(*program, str(_terminal_job()), f"{grace_seconds:.3f}", *command),
             stdin=None if given is None else asyncio.subprocess.PIPE,
             env={**environment(), **more},
-            pass_fds=(told, says),
+            pass_fds=(read_end, says),
             process_group=0,
         )
     except BaseException:
-        for end in (tells, heard):
+        for end in (write_end, heard):
             os.close(end)
         raise
     finally:
-        os.close(told)
+        os.close(read_end)
         os.close(says)
     ended = asyncio.ensure_future(process.communicate(given))
     try:
-        await _watch_over(ended, until, tells, signals)
+        await _watch_over(ended, until, write_end, signals)
     finally:
-        os.close(tells)  # To the supervisor, this looks as if this process had been killed.
+        os.close(write_end)  # To the supervisor, this looks as if this process had been killed.
         await asyncio.wait([ended])
         said = os.read(heard, 4096).split()
         os.close(heard)
     if not said:
-        await asyncio.to_thread(supervisor.terminate_descendants, patience)
+        await asyncio.to_thread(supervisor.terminate_descendants, grace_seconds)
         return -signal.SIGKILL
     if said[0] == b"refused":
         number = int(said[1])
@@ -95,13 +95,13 @@ async def run_while(
 
 
 async def _watch_over(
-    ended: "asyncio.Future[Any]", until: Callable[[], float], tells: int, signals: "Signals"
+    ended: "asyncio.Future[Any]", until: Callable[[], float], write_end: int, signals: "Signals"
 ) -> None:
     """Send deadline updates and signals to the supervisor until it exits."""
 
     def tell(verb: str, what: float) -> None:
         with contextlib.suppress(BrokenPipeError, BlockingIOError):  # It has exited or is stopped.
-            os.write(tells, f"{verb} {what}\n".encode())
+            os.write(write_end, f"{verb} {what}\n".encode())
 
     def pass_on(number: int) -> None:
         if number != signal.SIGTSTP:

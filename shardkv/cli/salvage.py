@@ -51,15 +51,15 @@ def salvage(request: Request, directory: Path, dry_run: bool) -> None:
         return
     lock = node_directory.NodeLock(directory)
     try:
-        keeper = run(_salvage(request, directory), write=True)
+        hint_queue = run(_salvage(request, directory), write=True)
     finally:
         lock.release()
-    delivered, siblings = keeper.counts["delivered"], keeper.counts["copied"]
-    damaged = keeper.about().damaged
+    delivered, siblings = hint_queue.counts["delivered"], hint_queue.counts["copied"]
+    damaged = hint_queue.about().damaged
     print_result(
         request,
-        {"node": keeper.node, "delivered": delivered, "siblings": siblings, "damaged": damaged},
-        f"{keeper.node}: {delivered} delivered, {siblings} stored as siblings\n",
+        {"node": hint_queue.node, "delivered": delivered, "siblings": siblings, "damaged": damaged},
+        f"{hint_queue.node}: {delivered} delivered, {siblings} stored as siblings\n",
     )
     if damaged:
         raise refused(f"{damaged} hinted writes are damaged and could not be delivered")
@@ -78,7 +78,7 @@ async def _salvage(request: Request, directory: Path) -> HintedWriteQueue:
                 )
             rng = SystemRandom()
             deliveries = Deliveries(reached.transport, client, rng=rng)
-            keeper = HintedWriteQueue(
+            hint_queue = HintedWriteQueue(
                 identity.node,
                 (),
                 disk=disk,
@@ -89,20 +89,20 @@ async def _salvage(request: Request, directory: Path) -> HintedWriteQueue:
                 rng=rng,
                 wall_ms=wall_ms,
             )
-            await _deliver(keeper, request.timeout)
+            await _deliver(hint_queue, request.timeout)
             await disk.sync([])
-            return keeper
+            return hint_queue
     finally:
         await disk.close()
 
 
-async def _deliver(keeper: HintedWriteQueue, seconds: float) -> None:
+async def _deliver(hint_queue: HintedWriteQueue, seconds: float) -> None:
     """Run a hinted write queue until it is empty. Raises Unfinished on timeout."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + seconds
     try:
-        keeper.open()
-        while left := keeper.about().keys:
+        hint_queue.open()
+        while left := hint_queue.about().keys:
             if loop.time() > deadline:
                 raise Unfinished(
                     f"the hinted writes of {left:,} keys are still undelivered; run the command "
@@ -110,4 +110,4 @@ async def _deliver(keeper: HintedWriteQueue, seconds: float) -> None:
                 )
             await asyncio.sleep(LOOK_SECONDS)
     finally:
-        await keeper.close()
+        await hint_queue.close()

@@ -181,10 +181,10 @@ def quorum_notes(copies: int, read: int | None, write: int | None) -> list[str]:
         ConfigError: R or W exceeds a majority.
     """
     majority = copies // 2 + 1
-    for flag, asked in (("--read-quorum", read), ("--write-quorum", write)):
-        if asked is not None and asked > majority:
+    for flag, quorum in (("--read-quorum", read), ("--write-quorum", write)):
+        if quorum is not None and quorum > majority:
             raise ConfigError(
-                f"{flag} {asked} exceeds the majority: {majority} of {copies} replicas are "
+                f"{flag} {quorum} exceeds the majority: {majority} of {copies} replicas are "
                 "enough for every read to see every write, and waiting for more would only "
                 "reduce fault tolerance"
             )

@@ -99,24 +99,24 @@ async def show_events(request: Request, *, watch: bool) -> None:
     """Print the event log. With `watch`, follow it until Ctrl-C."""
     from shardkv.cli.failures import refused
 
-    told: list[dict[str, Any]] = []
+    shown: list[dict[str, Any]] = []
     last: dict[str, int] = {}  # node -> sequence number of its last processed event
     async with connect_cluster(request, "status") as reached:
         while True:
             logs = await _logs(reached)
-            if not logs and not told:
+            if not logs and not shown:
                 raise refused("the responding nodes run an older version that has no event log")
             fresh = [
                 [event for event in log if event["number"] > last.get(node, 0)]
                 for node, log in logs.items()
             ]
             last |= {node: log[-1]["number"] for node, log in logs.items() if log}
-            news = merged([told, *fresh])[len(told) :]
-            for event in news if watch else ():
+            unseen = merged([shown, *fresh])[len(shown) :]
+            for event in unseen if watch else ():
                 _print(request, [event])
-            told += news
+            shown += unseen
             if not watch:
-                print_json(told) if request.as_json else _print(request, told)
+                print_json(shown) if request.as_json else _print(request, shown)
                 return
             await asyncio.sleep(WATCH_SECONDS)
 
@@ -220,28 +220,28 @@ def status(request: Request, watch: bool, events: bool) -> None:
         if events:
             run(show_events(request, watch=watch))
             return
-        troubles = run(_watch(request) if watch else _once(request))
+        problems = run(_watch(request) if watch else _once(request))
     except Failure as failure:
         if watch and failure.code == "Interrupted":
             return  # Ctrl-C is the normal way to exit.
         raise
-    if troubles:
-        raise refused("; ".join(troubles))
+    if problems:
+        raise refused("; ".join(problems))
 
 
 async def _once(request: Request) -> list[str]:
     async with connect_cluster(request, "status") as reached:
-        picture = await _look(reached)
-        if picture.faults:
+        snapshot = await _look(reached)
+        if snapshot.faults:
             # A shard is briefly unavailable during a migration or a leader change, so check again.
             await asyncio.sleep(WATCH_SECONDS)
-            picture = await _look(reached)
+            snapshot = await _look(reached)
     if request.as_json:
-        print_json(picture.as_json())
+        print_json(snapshot.as_json())
     else:
         console = Console(width=None if Console().is_terminal else PLAIN_COLUMNS)
-        console.print(picture.render())
-    return picture.troubles()
+        console.print(snapshot.render())
+    return snapshot.problems()
 
 
 async def _watch(request: Request) -> list[str]:
@@ -267,7 +267,7 @@ async def _look(reached: ClusterConnection) -> "StatusView":
     found = await reached.survey()
     clients = [status.client for status in found.seen.values() if status is not None]
     kept = await hinted_writes_by_node(reached, found)
-    report, told, faults, troubles, locks, stored = await asyncio.gather(
+    report, node_loads, faults, problems, locks, stored = await asyncio.gather(
         health_report(reached.transport, found.seen),
         loads(reached.transport, clients),
         not_served(reached.transport, found.config, found.seen),
@@ -275,11 +275,11 @@ async def _look(reached: ClusterConnection) -> "StatusView":
         ask_all(reached.transport, clients, LOCKS, Locks),
         ask_all(reached.transport, clients, STORAGE, NodeStorage),
     )
-    more = [text for one in troubles.values() if isinstance(one, Alarms) for text in one.found]
+    more = [text for one in problems.values() if isinstance(one, Alarms) for text in one.found]
     return StatusView(
         found,
         report,
-        [load for load in told.values() if isinstance(load, NodeLoad)],
+        [load for load in node_loads.values() if isinstance(load, NodeLoad)],
         faults=faults,
         differences=more,
         locks=[one for one in locks.values() if isinstance(one, Locks)],
@@ -295,7 +295,7 @@ class StatusView:
     Args:
         found: The nodes' statuses.
         report: The controller leader's health report, or None if there is none.
-        told: The nodes' request counters.
+        node_loads: The nodes' request counters.
         faults: Shards that are not served although their group has a leader.
         differences: Divergent replicas and duplicate nodes that the nodes have detected.
         locks: The locks in the groups that each node leads.
@@ -308,7 +308,7 @@ class StatusView:
         self,
         found: Survey,
         report: HealthReport | None,
-        told: Sequence[NodeLoad],
+        node_loads: Sequence[NodeLoad],
         *,
         faults: Sequence[str] = (),
         differences: Sequence[str] = (),
@@ -336,7 +336,7 @@ class StatusView:
         self.spare = spare_node_advice(found.view, answered)
         self.view = found.view
         self.states = {} if found.view is None else states_in(found.view.directory)
-        self.totals = totals(told)
+        self.totals = totals(node_loads)
         self.locks = locks
         self.stored = stored
         self.nodes = [status for status in found.seen.values() if status is not None]
@@ -348,11 +348,13 @@ class StatusView:
             for name, error in found.silent.items()
             if isinstance(error, Refused)
         }
-        self.vitals = node_liveness([node.node for node in self.nodes], self.silent, report)
+        self.liveness_by_node = node_liveness(
+            [node.node for node in self.nodes], self.silent, report
+        )
         there = {r.gid for node in self.nodes for r in node.replicas if not r.superseded}
         config = () if found.config is None else (CONTROLLER, *found.config.groups)
         self.gids = sorted(there.union(config))  # All nodes of a group may be unresponsive.
-        self.resting = there.difference(config) if config else set()
+        self.unjoined = there.difference(config) if config else set()
         """Groups that are running but are not in the configuration."""
 
     def replicas(self, gid: int) -> list[tuple[NodeStatus, ReplicaStatus]]:
@@ -375,7 +377,7 @@ class StatusView:
             return ""
         return f": if it is down, start it with `{self.commands[node]}`"
 
-    def troubles(self) -> list[str]:
+    def problems(self) -> list[str]:
         """Return one message for each problem that needs an operator's attention."""
         found = [
             f"{name} rejected this command: {self.refusing[name]}"
@@ -386,7 +388,7 @@ class StatusView:
         found += [
             f"free disk space on {node.node} is below free_percent_min, so it rejects client writes"
             for node in (self.report.nodes if self.report is not None else ())
-            if not node.roomy
+            if not node.has_disk_space
         ]
         leaderless = [outage.gid for outage in self.outages if not outage.leader]
         for gid in self.gids:
@@ -433,7 +435,7 @@ class StatusView:
             "not_served": list(self.faults),
             "differences": list(self.differences),
             "warnings": list(self.warnings),
-            "health": liveness_json(self.vitals, self.at),
+            "health": liveness_json(self.liveness_by_node, self.at),
             "requests": totals_json(self.totals),
             "served": dict(zip(("shards", "of"), self._served(), strict=True)),
             "locks": dict(zip(("held", "waiting"), self._locks(), strict=True)),
@@ -496,8 +498,8 @@ class StatusView:
         at = self.at.astimezone(UTC)
         lines: tuple[str, ...] = (
             f"cluster {cluster}, configuration {config}, at {at:%Y-%m-%d %H:%M:%SZ}",
-            f"{format_health(self.vitals)}; {served} of {shards} shards served",
-            format_requests(self.totals, len(self.vitals)),
+            f"{format_health(self.liveness_by_node)}; {served} of {shards} shards served",
+            format_requests(self.totals, len(self.liveness_by_node)),
         )
         if (locks := self._locks()) != (0, 0):
             lines = (*lines, f"{_many(locks[0], 'lock')} held, {_many(locks[1], 'client')} waiting")
@@ -543,14 +545,14 @@ class StatusView:
             table.add_column(column, no_wrap=column not in WRAPPED, overflow="fold")
         if len(versions) > 1:
             table.add_column("version", no_wrap=True)
-        standing = {vital.node: vital for vital in self.vitals}
+        by_node = {liveness.node: liveness for liveness in self.liveness_by_node}
         for node in self.nodes:
             leads = [str(replica.gid) for replica in node.replicas if replica.leads]
             state = "" if node.state == "running" else node.state
             table.add_row(
                 node.node,
-                self._health(standing[node.node], state),
-                format_last_seen(standing[node.node], self.at),
+                self._health(by_node[node.node], state),
+                format_last_seen(by_node[node.node], self.at),
                 Text(node.client),  # Prevent Rich from parsing [fd00::1]:7400 as markup.
                 str(node.pid),
                 _duration(node.uptime_ms // 1000),
@@ -559,20 +561,23 @@ class StatusView:
                 *([node.version] if len(versions) > 1 else []),
             )
         for name in self.silent:
-            vital = standing[name]
+            liveness = by_node[name]
             client = self.clients.get(name, name)
             table.add_row(
-                Text(name), self._health(vital, ""), format_last_seen(vital, self.at), Text(client)
+                Text(name),
+                self._health(liveness, ""),
+                format_last_seen(liveness, self.at),
+                Text(client),
             )
         return table
 
-    def _health(self, vital: NodeLiveness, state: str) -> Text:
+    def _health(self, liveness: NodeLiveness, state: str) -> Text:
         """Return a node's health, followed by any unusual process, placement or disk state."""
-        placement = self.states.get(vital.node, NodeState.ACTIVE)
+        placement = self.states.get(liveness.node, NodeState.ACTIVE)
         unusual = {NodeState.ACTIVE: "", NodeState.VACATED: "drained (implicit)"}
         service = unusual.get(placement, placement.label)
-        disk = format_disk_problem(self.report, vital.node) if self.report is not None else ()
-        words = Text(vital.standing, style=STYLES[vital.standing])
+        disk = format_disk_problem(self.report, liveness.node) if self.report is not None else ()
+        words = Text(liveness.state, style=STYLES[liveness.state])
         return words.append("".join(f", {word}" for word in (state, service, *disk) if word))
 
     def _group_table(self) -> Table:
@@ -588,7 +593,7 @@ class StatusView:
                 str(status.term) if status is not None else "",
                 str(status.config_number) if status is not None and gid else "",
                 Text(", ".join(self._member_words(gid, status))),
-                Text(_shard_words(status, rests=gid in self.resting)),
+                Text(_shard_words(status, is_unjoined=gid in self.unjoined)),
             )
         return table
 
@@ -624,10 +629,10 @@ def _lag(replica: ReplicaStatus, leader: ReplicaStatus | None) -> int:
     return max(0, leader.commit - replica.applied) if leader is not None else 0
 
 
-def _shard_words(leader: ReplicaStatus | None, *, rests: bool) -> str:
+def _shard_words(leader: ReplicaStatus | None, *, is_unjoined: bool) -> str:
     if leader is None or leader.gid == 0:
         return ""
-    if rests and not leader.shards:
+    if is_unjoined and not leader.shards:
         return "idle"
     counts = Counter(shard.phase for shard in leader.shards)
     words = [f"{counts[phase]} {phase}" for phase in sorted(counts, key=lambda p: -counts[p])]

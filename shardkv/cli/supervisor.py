@@ -121,10 +121,10 @@ def reap() -> dict[int, int]:
         found[pid] = os.waitstatus_to_exitcode(status)
 
 
-def terminate_descendants(patience: float) -> None:
+def terminate_descendants(grace_seconds: float) -> None:
     """Terminate all descendants of this process and wait until they have exited."""
-    told: set[int] = set()
-    until = time.monotonic() + patience
+    signaled: set[int] = set()
+    until = time.monotonic() + grace_seconds
     while True:
         reap()
         left = descendants(os.getpid())
@@ -132,10 +132,10 @@ def terminate_descendants(patience: float) -> None:
         heard = [
             send_signal(pid, number)
             for pid in left
-            if is_over or pid not in told
+            if is_over or pid not in signaled
             for number in ((signal.SIGKILL,) if is_over else (signal.SIGTERM, signal.SIGCONT))
         ]
-        told |= left.keys()
+        signaled |= left.keys()
         if not left or (is_over and not any(heard)):
             break
         time.sleep(LOOK_SECONDS)
@@ -150,19 +150,19 @@ class Supervisor:
     """Run a command and enforce its deadline.
 
     Args:
-        told, tells: The pipes from and to the parent.
+        from_parent, to_parent: The pipes from and to the parent.
         job: The terminal's process group for the command to join, or 0 if there is no terminal.
-        patience: Seconds from SIGTERM to SIGKILL.
+        grace_seconds: Seconds from SIGTERM to SIGKILL.
     """
 
-    def __init__(self, told: int, tells: int, job: int, patience: float) -> None:
-        self._told = told
-        self._tells = tells
+    def __init__(self, from_parent: int, to_parent: int, job: int, grace_seconds: float) -> None:
+        self._from_parent = from_parent
+        self._to_parent = to_parent
         self._job = job
-        self._patience = patience
+        self._grace_seconds = grace_seconds
         self._until = inf
         self._text = b""
-        self._has_struck = False
+        self._has_terminated = False
         self._child = 0
 
     def run(self, command: Sequence[bytes]) -> str:
@@ -170,7 +170,7 @@ class Supervisor:
         adopt_orphans()
         woken, wakes = os.pipe()
         os.set_blocking(wakes, False)
-        for end in (self._told, self._tells):
+        for end in (self._from_parent, self._to_parent):
             os.set_inheritable(end, False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.set_wakeup_fd(wakes, warn_on_full_buffer=False)
@@ -182,17 +182,19 @@ class Supervisor:
         for end in (0, 1):  # Do not keep the command's pipes open, so that its reader sees EOF.
             os.dup2(nothing, end)
         while (left := self._until - now()) > 0:
-            ready = select.select((self._told, woken), (), (), min(left, LOOK_SECONDS_MAX))[0]
+            ready = select.select((self._from_parent, woken), (), (), min(left, LOOK_SECONDS_MAX))[
+                0
+            ]
             if woken in ready:
                 os.read(woken, 4096)
                 status = reap().get(self._child)
                 if status is not None:
-                    if self._has_struck or status < 0:
-                        terminate_descendants(self._patience)
+                    if self._has_terminated or status < 0:
+                        terminate_descendants(self._grace_seconds)
                     return f"ended {status}"
-            if self._told in ready and not self._hear():
+            if self._from_parent in ready and not self._hear():
                 break
-        terminate_descendants(self._patience)
+        terminate_descendants(self._grace_seconds)
         return "over"
 
     def _start(self, command: Sequence[bytes]) -> int:
@@ -208,7 +210,7 @@ class Supervisor:
 
     def _hear(self) -> bool:
         """Process instructions from the parent. Return False if the parent has closed the pipe."""
-        said = os.read(self._told, 4096)
+        said = os.read(self._from_parent, 4096)
         *lines, self._text = (self._text + said).split(b"\n")
         for line in lines:
             verb, what = line.split()
@@ -223,22 +225,22 @@ class Supervisor:
         found = descendants(os.getpid())
         group = found.get(self._child)
         if number in (signal.SIGSTOP, signal.SIGCONT):
-            told = [
+            signaled = [
                 pid for pid, its in found.items() if its != self._job or number == signal.SIGCONT
             ]
         elif group == self._job and number in TERMINAL_SIGNALS:
-            told = []
+            signaled = []
         else:
-            told = [pid for pid, its in found.items() if its == group]
-            self._has_struck = True
-        for pid in told:
+            signaled = [pid for pid, its in found.items() if its == group]
+            self._has_terminated = True
+        for pid in signaled:
             send_signal(pid, number)
 
 
 if __name__ == "__main__":
-    told, tells, job, patience = sys.argv[1:5]
-    said = Supervisor(int(told), int(tells), int(job), float(patience)).run(
+    from_parent, to_parent, job, grace_seconds = sys.argv[1:5]
+    said = Supervisor(int(from_parent), int(to_parent), int(job), float(grace_seconds)).run(
         [os.fsencode(word) for word in sys.argv[5:]]
     )
     with contextlib.suppress(BrokenPipeError):  # The parent has exited.
-        os.write(int(tells), said.encode())
+        os.write(int(to_parent), said.encode())

@@ -62,8 +62,8 @@ def render(document: dict[str, Any], *, height: int | None, width: int = 80) -> 
     if outage:
         head.append(Text(outage, style="bold red", overflow="fold"))
     sections = (len(document["nodes"]), len(document["groups"]), len(moves))
-    told = len(wrap(outage, width, break_on_hyphens=False))
-    shares = sections if height is None else _shares(sections, height - told)
+    outage_lines = len(wrap(outage, width, break_on_hyphens=False))
+    shares = sections if height is None else _shares(sections, height - outage_lines)
     parts: list[RenderableType] = [*head, _nodes(document["nodes"], shares[0])]
     parts.append(_groups(document["groups"], shares[1]))
     if shares[2] and moves:
@@ -85,7 +85,7 @@ def _shares(wanted: tuple[int, int, int], height: int) -> tuple[int, int, int]:
 
 def _head(document: dict[str, Any], moves: Sequence[dict[str, Any]]) -> list[str]:
     nodes, groups, rates = document["nodes"], document["groups"], document["rates"]
-    standing = [standing_of(node) for node in nodes]
+    states = [liveness_of(node) for node in nodes]
     shards, number = document["shards"], document["config"]["number"]
     served = sum(any(h["phase"] in _SERVED for h in shard["holders"]) for shard in shards)
     waiting = sum(node["waiting"] or 0 for node in nodes)
@@ -93,7 +93,7 @@ def _head(document: dict[str, Any], moves: Sequence[dict[str, Any]]) -> list[str
     return [
         f"shardkv top  cluster {document['cluster'][:12]}  "
         f"configuration {number or 'unknown'}  {at:%H:%M:%SZ}",
-        f"nodes {standing.count(ALIVE)}/{len(nodes)} alive  "
+        f"nodes {states.count(ALIVE)}/{len(nodes)} alive  "
         f"groups {sum(group['leader'] is not None for group in groups)}/{len(groups)} led  "
         + (f"shards {served}/{len(shards)} served, {len(moves)} migrating" if shards
            else "shards unknown"),
@@ -107,7 +107,7 @@ def _head(document: dict[str, Any], moves: Sequence[dict[str, Any]]) -> list[str
     ]  # fmt: skip
 
 
-def standing_of(node: dict[str, Any]) -> str:
+def liveness_of(node: dict[str, Any]) -> str:
     """Return a node's liveness state, as defined in `shardkv/cli/node_health.py`."""
     if node["state"] != "silent":
         return ALIVE
@@ -134,10 +134,10 @@ def _nodes(nodes: Sequence[dict[str, Any]], rows: int) -> Table:
     figures = ("READ/S", "WRITE/S", "READ ms", "WRITE ms", "FSYNC ms", "WAIT")
     table = _table("NODE", "HEALTH", *figures, "LEADS", right=figures)
     for node in nodes[: _room(len(nodes), rows)]:
-        standing = standing_of(node)
+        state = liveness_of(node)
         seen = node["last_seen_seconds"]
-        health = Text(standing, style=_STYLES[standing])
-        if standing != ALIVE and seen is not None:
+        health = Text(state, style=_STYLES[state])
+        if state != ALIVE and seen is not None:
             health.append(f" {seen:.0f}s")
         elif node["roomy"] is False or node["quick"] is False:
             health.append(" full" if node["roomy"] is False else " slow", style="yellow")
@@ -279,8 +279,8 @@ def top(request: Request, interval: float, once: bool) -> None:
 
 async def _print(request: Request, interval: float, *, once: bool) -> None:
     """Print one frame or, with JSON and without `once`, a stream of them until Ctrl-C."""
-    async with _looking(request, interval) as pictures:
-        async for document in pictures:
+    async with _looking(request, interval) as snapshots:
+        async for document in snapshots:
             if request.as_json:
                 print_json(document)
                 if not once:
@@ -293,15 +293,15 @@ async def _print(request: Request, interval: float, *, once: bool) -> None:
 async def _live(request: Request, interval: float) -> None:
     """Show the cluster on the alternate screen, and always restore the screen on exit."""
     console = Console()
-    async with _looking(request, interval) as pictures:
+    async with _looking(request, interval) as snapshots:
         with (
             _keys(),
             Live(console=console, screen=True, auto_refresh=False) as live,
         ):
             live.update("loading ...", refresh=True)
-            async for document in pictures:
-                picture = render(document, height=console.height, width=console.width)
-                live.update(picture, refresh=True)
+            async for document in snapshots:
+                snapshot = render(document, height=console.height, width=console.width)
+                live.update(snapshot, refresh=True)
 
 
 @contextmanager
@@ -345,7 +345,7 @@ async def _looking(
 ) -> AsyncIterator[AsyncIterator[dict[str, Any]]]:
     """Connect to the cluster and stream its document (`shardkv/http/cluster.py`) every interval."""
     async with controller(request, "top") as (client, reached):
-        yield _Poller(client, reached).pictures(interval)
+        yield _Poller(client, reached).snapshots(interval)
 
 
 class _Poller:
@@ -358,7 +358,7 @@ class _Poller:
         self._clients: dict[str, str] = {}  # node -> client address
         self._last_seen: dict[str, float] = {}
 
-    async def pictures(self, interval: float) -> AsyncIterator[dict[str, Any]]:
+    async def snapshots(self, interval: float) -> AsyncIterator[dict[str, Any]]:
         before = await self._look()
         number = 0
         while True:
@@ -379,14 +379,14 @@ class _Poller:
     async def _look(self) -> Sample:
         """Query all nodes concurrently. An unresponsive node delays this by at most 1 second."""
         addresses = list(self._clients.values() or self._reached.addresses)
-        seen, told, view = await asyncio.gather(
+        seen, node_loads, view = await asyncio.gather(
             statuses(self._reached.transport, addresses),
             loads(self._reached.transport, addresses),
             self._newest(),
         )
         self._view = view or self._view
         answered = {
-            status.node: (status, told[address])
+            status.node: (status, node_loads[address])
             for address, status in seen.items()
             if isinstance(status, NodeStatus)
         }

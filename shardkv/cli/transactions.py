@@ -296,7 +296,7 @@ def batch(
 
     parts = run(work(), write=True)
     print_result(request, _as_json(parts), _as_text(parts))
-    _judge(parts)
+    _raise_if_failed(parts)
 
 
 def _operations(
@@ -403,7 +403,7 @@ def _as_text(parts: Sequence[ShardBatch]) -> str:
 
 
 def _outcome(part: ShardBatch) -> str:
-    return "applied atomically" if part.error is None else _fate(part.error)
+    return "applied atomically" if part.error is None else _describe_error(part.error)
 
 
 def _operation_results(part: ShardBatch) -> list[tuple[str, BatchOperation, int | None]]:
@@ -429,7 +429,7 @@ def _why(part: ShardBatch) -> str:
     return f"{quoted(key)}: {Exception.__str__(part.error)}"
 
 
-def _fate(error: "ShardKVError") -> str:
+def _describe_error(error: "ShardKVError") -> str:
     return "outcome unknown (all or nothing)" if _is_unknown(error) else "not applied"
 
 
@@ -465,7 +465,7 @@ def _json_octets(operation: BatchOperation) -> bytes:
     return operation.key
 
 
-def _judge(parts: Sequence[ShardBatch]) -> None:
+def _raise_if_failed(parts: Sequence[ShardBatch]) -> None:
     """Raise `Failure` if any part failed. An unknown outcome determines the exit status."""
     from shardkv.cli.failures import Exit, Failure, report_for
 

@@ -60,7 +60,7 @@ from shardkv.util.text import quoted, shown
 SENDER: Final = "shardkv-user"
 """The sender name of these commands, used to exclude them from the list of connected clients."""
 TOKEN_SECONDS_MAX: Final = 3650 * 86400
-_FATE: Final = ("rejected", "allowed")
+_VERDICTS: Final = ("rejected", "allowed")
 
 
 @click.group(
@@ -276,7 +276,7 @@ def add(
 
     with _token_file(file, token) as write_token:
         if asks:
-            _rehearse(request, edit)
+            _dry_run(request, edit)
             typed = _new_password(name)
         write_token()
         done = _change(request, edit)
@@ -393,7 +393,7 @@ def password(request: Request, name: str, drop: bool) -> None:
     """
     typed = None
     if not drop:
-        _rehearse(request, lambda table: table.with_user(edits.require_user(table, name)))
+        _dry_run(request, lambda table: table.with_user(edits.require_user(table, name)))
         typed = _new_password(name)
     done = _change(request, lambda table: edits.with_password(table, name, typed))
     lines = _log_in(request, done, name, typed) if typed is not None else []
@@ -460,10 +460,10 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
     seen, programs = run(look())
     if closed(seen) != seen:
         click.echo(f"operators: {', '.join(_operators(seen))}", err=True)
-        if strangers := sum(not one.stays for _, one in programs):
-            fate = "will lose administrative access" if keep_keys else "will be rejected"
+        if count := sum(not one.stays for _, one in programs):
+            outcome = "will lose administrative access" if keep_keys else "will be rejected"
             _warn(
-                f"{strangers} connections are unauthenticated and {fate}; see `shardkv access who`"
+                f"{count} connections are unauthenticated and {outcome}; see `shardkv access who`"
             )
         if not yes:
             _confirm(
@@ -537,7 +537,7 @@ def who(request: Request) -> None:
                 _address(one),
                 one.sender,
                 f"{one.seconds} s",
-                _FATE[one.stays],
+                _VERDICTS[one.stays],
             )
             for at, one in programs
         ]
@@ -619,7 +619,7 @@ class _AppliedChange(NamedTuple):
     """Whether the caller was unauthenticated."""
 
 
-def _rehearse(request: Request, edit: Edit) -> None:
+def _dry_run(request: Request, edit: Edit) -> None:
     """Dry-run an edit, so that it fails before the user is prompted for a password."""
 
     async def work() -> None:

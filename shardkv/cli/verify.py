@@ -51,7 +51,7 @@ def verify(request: Request, gids: tuple[int, ...]) -> None:
                         await asyncio.sleep(PAUSE_SECONDS)
                         survey = await reached.survey()
                     compared = await compare(reached.transport, gid, survey, deadline)
-                    if not compared.trouble or asyncio.get_running_loop().time() > deadline:
+                    if not compared.failure or asyncio.get_running_loop().time() > deadline:
                         break
                 found.append(compared)
             return found
@@ -69,7 +69,7 @@ def status_of(found: Sequence[Comparison]) -> int:
     """Return the exit status, which is 0 only if all replicas were compared and are identical."""
     if any(map(_differs, found)):
         return 1
-    return 3 if any(one.trouble or one.skipped for one in found) else 0
+    return 3 if any(one.failure or one.skipped for one in found) else 0
 
 
 async def compare(transport: Any, gid: int, survey: Survey, deadline: float) -> Comparison:
@@ -83,7 +83,7 @@ async def compare(transport: Any, gid: int, survey: Survey, deadline: float) -> 
         )
         if needs := survey.why(gid):
             why = f"{why}: {needs}"
-        return Comparison(group=Group(gid, b"", "", ()), trouble=why)
+        return Comparison(group=Group(gid, b"", "", ()), failure=why)
     answered = [status for status in seen.values() if status is not None]
     places = {node: client for status in answered for node, client in status.known}
     places |= {status.node: status.client for status in answered}
@@ -98,29 +98,29 @@ def _differs(found: Comparison) -> bool:
 def lines(found: Comparison) -> list[str]:
     """Format a comparison as lines of text."""
     gid, name = found.group.gid, title(found.group.gid)
-    if found.trouble:
-        return [f"{name}: not compared: {found.trouble}"]
+    if found.failure:
+        return [f"{name}: not compared: {found.failure}"]
     verdict = found.verdict
     odd = [one.node for one in verdict.odd]
-    alike = sorted(node for node in found.held if node not in odd)
+    agreeing = sorted(node for node in found.held if node not in odd)
     what = "" if gid == 0 else f"{found.shards} shards "
-    told = []
-    if not _differs(found) and (len(alike) > 1 or not found.skipped):
-        how = "identical on" if len(alike) > 1 else "only on"
-        told.append(f"{name}: {what}{how} {', '.join(alike)} at entry {found.index}")
+    output = []
+    if not _differs(found) and (len(agreeing) > 1 or not found.skipped):
+        how = "identical on" if len(agreeing) > 1 else "only on"
+        output.append(f"{name}: {what}{how} {', '.join(agreeing)} at entry {found.index}")
     for one in verdict.odd:
-        told.append(
-            f"{name}: {one.node} differs from {', '.join(alike)} at entry {found.index}"
+        output.append(
+            f"{name}: {one.node} differs from {', '.join(agreeing)} at entry {found.index}"
             f"{_where(gid, one.shards)}; replace it: {remedy(gid, one)}"
         )
     if verdict.undecided:
-        told.append(
+        output.append(
             f"{name}: {', '.join(found.held)} differ at entry "
             f"{found.index}{_where(gid, verdict.undecided)}, and no majority agrees. Clients "
             f"have been reading from the leader, {found.group.leader}, so take a backup first "
             "(`shardkv backup`), then replace one of the other replicas"
         )
-    return told + [f"{name}: {node} not compared: {why}" for node, why in found.skipped.items()]
+    return output + [f"{name}: {node} not compared: {why}" for node, why in found.skipped.items()]
 
 
 def remedy(gid: int, odd: DivergentReplica) -> str:
@@ -151,5 +151,5 @@ def _json(found: Comparison) -> Mapping[str, Any]:
         "differs": {one.node: list(one.shards) for one in verdict.odd},
         "undecided": list(verdict.undecided),
         "not_compared": dict(found.skipped),
-        "trouble": found.trouble or None,
+        "trouble": found.failure or None,
     }

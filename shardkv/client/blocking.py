@@ -80,9 +80,9 @@ def blocking(
     name = call.__name__
 
     @wraps(call)
-    def ask(stands: BlockingWrapper[Own], /, *arguments: P.args, **named: P.kwargs) -> T:
-        own: Callable[P, Awaitable[T]] = getattr(stands._own, name)
-        return stands._ask(own, *arguments, **named)
+    def ask(wrapper: BlockingWrapper[Own], /, *arguments: P.args, **named: P.kwargs) -> T:
+        own: Callable[P, Awaitable[T]] = getattr(wrapper._own, name)
+        return wrapper._ask(own, *arguments, **named)
 
     return ask
 
@@ -98,9 +98,9 @@ def blocking_on_several(
     asking: Callable[..., T] = blocking(call)
 
     @wraps(call)
-    def ask(stands: BlockingWrapper[Own], /, *arguments: P.args, **named: P.kwargs) -> T:
+    def ask(wrapper: BlockingWrapper[Own], /, *arguments: P.args, **named: P.kwargs) -> T:
         made = {name: _made(value) for name, value in named.items()}
-        return asking(stands, *map(_made, arguments), **made)
+        return asking(wrapper, *map(_made, arguments), **made)
 
     return ask
 
@@ -119,10 +119,10 @@ def iterating(
 
     @wraps(call)
     def iterate(
-        stands: BlockingWrapper[Own], /, *arguments: P.args, **named: P.kwargs
+        wrapper: BlockingWrapper[Own], /, *arguments: P.args, **named: P.kwargs
     ) -> Iterator[T]:
-        rows: AsyncIterator[T] = getattr(stands._own, name)(*arguments, **named)
-        while some := stands._ask(_some, rows):
+        rows: AsyncIterator[T] = getattr(wrapper._own, name)(*arguments, **named)
+        while some := wrapper._ask(_some, rows):
             yield from some
 
     with suppress(ValueError):
@@ -212,11 +212,13 @@ def transact(
     ask: LoopCaller, clerk: "Clerk", function: Callable[[Transaction], T], timeout: float | None
 ) -> T:
     """Run a transaction function in this thread. See `optimistic.transact`."""
-    trials = clerk.trials(timeout)
+    retry_policy = clerk.retry_policy(timeout)
     has_waited = False
     try:
         while True:
-            transaction = Transaction(lambda key: ask(clerk.get_row, key, timeout=trials.left))
+            transaction = Transaction(
+                lambda key: ask(clerk.get_row, key, timeout=retry_policy.left)
+            )
             notes, failure = transaction.notes, None
             try:
                 result = function(transaction)
@@ -234,18 +236,18 @@ def transact(
             finally:
                 notes.end()
             question = build_commit(notes, failure)
-            if question is None or ask(try_commit, clerk, question, trials):
+            if question is None or ask(try_commit, clerk, question, retry_policy):
                 if failure is not None:
                     raise failure
                 return result
             has_waited = True
-            ask(next_turn, clerk, notes.keys, trials)
+            ask(next_turn, clerk, notes.keys, retry_policy)
     finally:
         if has_waited:
-            _leave_turn(ask, clerk, trials)
+            _leave_turn(ask, clerk, retry_policy)
 
 
-def _leave_turn(ask: LoopCaller, clerk: "Clerk", trials: RetryPolicy) -> None:
+def _leave_turn(ask: LoopCaller, clerk: "Clerk", retry_policy: RetryPolicy) -> None:
     """Release the transaction's place in the key queues.
 
     `Closed` is suppressed, because another thread closing the store must not make a committed
@@ -253,8 +255,8 @@ def _leave_turn(ask: LoopCaller, clerk: "Clerk", trials: RetryPolicy) -> None:
     """
     try:
         with suppress(Closed):
-            ask(leave_turn, clerk, trials)
+            ask(leave_turn, clerk, retry_policy)
     except BaseException:  # Ctrl-C may have come before the loop released the keys, so try again.
         with suppress(Closed):
-            ask(leave_turn, clerk, trials)
+            ask(leave_turn, clerk, retry_policy)
         raise

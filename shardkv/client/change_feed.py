@@ -27,7 +27,7 @@ from shardkv.protocol.change_feed import (
     ROWS,
     CaughtUp,
     ChangeFeedReply,
-    NewsQuestion,
+    ChangeFeedRequest,
     WatchPosition,
     decode_feed_reply,
     encode_feed_request,
@@ -111,14 +111,18 @@ class ChangeFeedPoller:
     def __init__(self, transport: Transport) -> None:
         self._monitor = LeaderMonitor(transport)
         self._loop = asyncio.get_running_loop()
-        self._convoys: dict[tuple[Address, bytes], list[_PiggybackedWatch]] = {}
+        self._piggybacked: dict[tuple[Address, bytes], list[_PiggybackedWatch]] = {}
         """For each long poll in flight, the other watches that share it."""
 
     async def close(self) -> None:
         await asyncio.gather(*self._monitor.close(), return_exceptions=True)
 
     async def ask(
-        self, to: Address, question: NewsQuestion, timeout: float, members: Sequence[Address] = ()
+        self,
+        to: Address,
+        question: ChangeFeedRequest,
+        timeout: float,
+        members: Sequence[Address] = (),
     ) -> FeedResponse:
         """Send a request without coalescing it.
 
@@ -143,7 +147,7 @@ class ChangeFeedPoller:
     async def follow(
         self,
         to: Address,
-        question: NewsQuestion,
+        question: ChangeFeedRequest,
         timeout: float,
         take: Take,
         members: Sequence[Address] = (),
@@ -162,15 +166,15 @@ class ChangeFeedPoller:
         target = _target(question, members)
         others: list[_PiggybackedWatch] = []
         try:
-            while (convoy := self._convoys.get(key)) is None:
-                self._convoys[key] = others
+            while (watches := self._piggybacked.get(key)) is None:
+                self._piggybacked[key] = others
                 try:
                     await asyncio.sleep(0)  # Let the consumers process the last response.
                     heard = await self._ask(*key, timeout, target)
                 finally:
-                    del self._convoys[key]
+                    del self._piggybacked[key]
                 goes_on = take(heard)
-                others = [towed for towed in others if towed.goes_on(heard)]
+                others = [piggybacked for piggybacked in others if piggybacked.goes_on(heard)]
                 if not goes_on:
                     return heard
                 assert heard.place is not None, (
@@ -180,21 +184,21 @@ class ChangeFeedPoller:
                     config_number=heard.reply.config_number, places=(heard.place,)
                 )
                 key = to, encode_feed_request(question)
-            towed = _PiggybackedWatch(take, self._loop.create_future())
-            convoy += [towed, *others]
+            piggybacked = _PiggybackedWatch(take, self._loop.create_future())
+            watches += [piggybacked, *others]
             others = []
-            return await towed.end
+            return await piggybacked.end
         except Exception as error:
-            for towed in others:
-                if not towed.end.done():
-                    towed.end.set_exception(error)
+            for piggybacked in others:
+                if not piggybacked.end.done():
+                    piggybacked.end.set_exception(error)
             raise
         finally:
-            for towed in others:
-                if not towed.end.done():
-                    towed.end.set_result(None)
+            for piggybacked in others:
+                if not piggybacked.end.done():
+                    piggybacked.end.set_result(None)
 
 
-def _target(question: NewsQuestion, members: Sequence[Address]) -> Target:
+def _target(question: ChangeFeedRequest, members: Sequence[Address]) -> Target:
     shard = question.places[0].shards[0]
     return Target(question.gid, members, shard, question.prefix, question.whole)

@@ -75,7 +75,7 @@ from shardkv.errors import (
     Unavailable,
 )
 from shardkv.file_errors import IsAFile
-from shardkv.limits import LEASE_SECONDS, PAGE_ROWS_MAX, PROLONG_KEYS_MAX
+from shardkv.limits import LEASE_SECONDS, PAGE_ROWS_MAX, RENEW_KEYS_MAX
 from shardkv.protocol.commands import (
     WHOLE_SECOND_MS,
     BatchWrite,
@@ -224,7 +224,7 @@ class Clerk:
         self._fine_ttl: FineTtlClient | None = None
         self._range_deletes: RangeDeletes | None = None
         self._watches: Watches | None = None
-        self._keepers: HintNodes | None = None
+        self._hint_nodes: HintNodes | None = None
         self._one_node: OneNode | None = None
         self._acknowledged: Acknowledged = deque(maxlen=ACKNOWLEDGED_MAX)
         self._whole: Callable[[], Awaitable[object]] | None = None
@@ -277,8 +277,8 @@ class Clerk:
         self._operations.stop()
         if self._watches is not None:
             await self._watches.close()
-        if self._keepers is not None:
-            await self._keepers.close()
+        if self._hint_nodes is not None:
+            await self._hint_nodes.close()
         await self._operations.close()
 
     @property
@@ -370,14 +370,16 @@ class Clerk:
         else:
             pending = ReadPending(future, key_of(key), how, check_session(session, self._cluster))
             if consistency == ONE and session is None and max_age is None:
-                told = await self.at_one_node(HintedOp.GET, key_of(key), None, timeout)
-                if told is not None:
-                    return reject_file_head(key, Row(told.value, told.version))
+                reply = await self.at_one_node(HintedOp.GET, key_of(key), None, timeout)
+                if reply is not None:
+                    return reject_file_head(key, Row(reply.value, reply.version))
         row: Row
-        if self._keepers is None:
+        if self._hint_nodes is None:
             row = await self._operations.run(pending, timeout)
         else:
-            row = await self._keepers.own.watch(key_of(key), self._operations.run(pending, timeout))
+            row = await self._hint_nodes.own.watch(
+                key_of(key), self._operations.run(pending, timeout)
+            )
         if row[0] is not None and row[0].startswith(HEAD):
             raise IsAFile(key_of(key))
         return row
@@ -559,15 +561,15 @@ class Clerk:
             A dictionary that maps each key to its new version.
         """
 
-        asked = mapping(values, "values", "{key: value}")
+        items = mapping(values, "values", "{key: value}")
         ttl_ms(ttl)  # Report an invalid TTL once, even if there are no keys.
 
         async def one(key: Key) -> Version:
-            return await self.put(key, asked[key], ttl=ttl, session=session, timeout=timeout)
+            return await self.put(key, items[key], ttl=ttl, session=session, timeout=timeout)
 
-        done, failure = await for_each_key(one, [*asked], _writes_at_once(asked.values()))
+        done, failure = await for_each_key(one, [*items], _writes_at_once(items.values()))
         if failure is not None:
-            failure.add_note(f"put_many: {len(done)} of {len(asked)} keys were written")
+            failure.add_note(f"put_many: {len(done)} of {len(items)} keys were written")
             raise failure
         return done
 
@@ -799,7 +801,7 @@ class Clerk:
         """
         from shardkv.client.siblings import merge  # Imported on first use.
 
-        return await merge(self.txn, self.life, key_of(key), value, copies, if_version, timeout)
+        return await merge(self.txn, self.get_ttl, key_of(key), value, copies, if_version, timeout)
 
     async def write_or_keep(
         self, key: bytes | str, value: bytes | str | None, *, timeout: float | None = None
@@ -812,18 +814,20 @@ class Clerk:
         future = self._loop.create_future()
         pending = write(future, op, key, b"" if value is None else value, None, None, None)
         data = None if value is None else pending.value
-        told = await self.at_one_node(act, key_of(key), data, timeout)
-        if told is None:
-            writing, nodes = self._operations.run(pending, timeout), self._keepers
+        reply = await self.at_one_node(act, key_of(key), data, timeout)
+        if reply is None:
+            writing, nodes = self._operations.run(pending, timeout), self._hint_nodes
             if nodes is not None and not nodes.knows_prefixes:  # The key may accept hinted writes.
                 done = await nodes.own.write_directly(key_of(key), data, writing)
             else:
                 done = await writing
                 self.remember(pending.key, done, value is None)
             return HintedWriteResult(Version(0) if value is None else done)
-        return HintedWriteResult(told.version, told.node if told.end is HintedStatus.KEPT else "")
+        return HintedWriteResult(
+            reply.version, reply.node if reply.end is HintedStatus.KEPT else ""
+        )
 
-    def keeps_by(self, node: OneNode) -> None:
+    def set_hint_node(self, node: OneNode) -> None:
         """Send all `consistency="one"` requests to this node instead of searching for one."""
         self._one_node = node
 
@@ -842,11 +846,11 @@ class Clerk:
             from shardkv.client.own_writes import OwnWrites
 
             own = OwnWrites(self._acknowledged, self.rng)
-            self._keepers = HintNodes(self._operations.network.transport, self._nodes, own)
-            self._one_node = self._keepers.ask
+            self._hint_nodes = HintNodes(self._operations.network.transport, self._nodes, own)
+            self._one_node = self._hint_nodes.ask
         if self._one_node is None or not seconds > 0:
             return None
-        if self._keepers is not None:  # A failover needs more nodes than the initial endpoints.
+        if self._hint_nodes is not None:  # A failover needs more nodes than the initial endpoints.
             self._operations.discover_nodes()
         return await self._one_node(act, key, value, seconds)
 
@@ -972,8 +976,8 @@ class Clerk:
                 than 16 MiB.
             Unavailable: No response arrived in time, or the keys kept changing.
         """
-        asked = dict.fromkeys(collection_items(keys))
-        names = {key: key_of(key) for key in asked}
+        unique = dict.fromkeys(collection_items(keys))
+        names = {key: key_of(key) for key in unique}
         if not names:
             return {}
         check_transaction([Part(ShardId(0), tuple(_present(name) for name in names.values()), ())])
@@ -1230,8 +1234,8 @@ class Clerk:
         However, for a few seconds after a leader election or shard migration, such a key is
         reported with 0.0 seconds left. The errors are the same as for `get`.
         """
-        life = await self.life(key, timeout=timeout)
-        return None if life.left_ms is None else life.left_ms / 1000
+        ttl_result = await self.get_ttl(key, timeout=timeout)
+        return None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
 
     async def get_with_ttl(self, key: bytes | str, *, timeout: float | None = None) -> Living:
         """Atomically read the value, version and remaining TTL of a key.
@@ -1288,11 +1292,11 @@ class Clerk:
             The keys that were not renewed because they no longer exist, were overwritten or have no
             TTL.
         """
-        asked = mapping(keys, "keys", "{key: version}")
-        given = {key_of(key): key for key in asked}
-        versions = {name: asked[key] for name, key in given.items()}
+        expected = mapping(keys, "keys", "{key: version}")
+        given = {key_of(key): key for key in expected}
+        versions = {name: expected[key] for name, key in given.items()}
         gone = await self._by_shard(
-            versions, PROLONG_KEYS_MAX, timeout, lambda part, left: self.prolong(part, left)
+            versions, RENEW_KEYS_MAX, timeout, lambda part, left: self.renew_ttls(part, left)
         )
         return [given[name] for name in gone]
 
@@ -1599,7 +1603,7 @@ class Clerk:
         row: Row = await self._operations.run(pending, timeout)
         return row
 
-    def asked(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
+    def start_get(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
         """Start a `get_with_ttl` that also accepts files, and return its future.
 
         Gateways use this to run many requests without a task for each. The future must not be
@@ -1608,17 +1612,17 @@ class Clerk:
         client = self._fine_ttl or self._fine_ttl_client()  # `ask` checks that it is open.
         return client.submit_get_with_ttl(key_of(key))
 
-    def asked_life(self, key: bytes) -> "asyncio.Future[TtlResult]":
-        """Start a `life` request and return its future, as `asked` does."""
+    def start_get_ttl(self, key: bytes) -> "asyncio.Future[TtlResult]":
+        """Start a `get_ttl` request and return its future, as `start_get` does."""
         return self._ttl_client().submit_get_ttl(key_of(key))
 
-    def asked_put(self, key: bytes, value: bytes) -> "asyncio.Future[Version]":
-        """Start a `put` and return its future, as `asked` does."""
+    def start_put(self, key: bytes, value: bytes) -> "asyncio.Future[Version]":
+        """Start a `put` and return its future, as `start_get` does."""
         pending = write(self._loop.create_future(), _PUT, key, value, None, None, None)
         pending.gathers = True
         return self._operations.ask(pending, None)
 
-    async def put_newly(
+    async def put_with_ttl_format(
         self, key: bytes, value: bytes, if_version: Version | None, timeout: float | None
     ) -> Version:
         """Put a key using the TTL command format, which nodes of older versions do not accept."""
@@ -1634,32 +1638,34 @@ class Clerk:
         timeout: float | None,
     ) -> Done:
         """Run a transaction as `txn` does, with the shard of its key `home` as the coordinator."""
-        asked = tuple([checked(at, each) for at, each in enumerate(listed(checks, "checks"))])
+        conditions = tuple([checked(at, each) for at, each in enumerate(listed(checks, "checks"))])
         wanted = tuple([written(at, each) for at, each in enumerate(listed(writes, "writes"))])
-        check_transaction([Part(ShardId(0), asked, wanted)])
+        check_transaction([Part(ShardId(0), conditions, wanted)])
         client = self._fine_ttl_client() if needs_fine_grained_ttl(wanted) else self._ttl_client()
-        pending = HomedPending(self._loop.create_future(), asked, wanted, home)
+        pending = HomedPending(self._loop.create_future(), conditions, wanted, home)
         return await client.transact(pending, timeout)
 
-    async def standing(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus":
+    async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus":
         """Wait up to `seconds` for a key to reach the head of its queue, and return its status.
 
         See `protocol/locks.py`.
         """
         from shardkv.protocol.locks import QueueStatus
 
-        return await self._ttl.standing(prefix, key, seconds) if self._ttl else QueueStatus.UNKNOWN
+        return (
+            await self._ttl.queue_status(prefix, key, seconds) if self._ttl else QueueStatus.UNKNOWN
+        )
 
     def shard_of(self, key: bytes) -> ShardId:
         """Return the shard of a key that this client has written with a TTL."""
         assert self._ttl is not None, "a key with a TTL must have been written first"
         return self._ttl.shard_of(key)
 
-    async def life(self, key: bytes | str, *, timeout: float | None = None) -> TtlResult:
+    async def get_ttl(self, key: bytes | str, *, timeout: float | None = None) -> TtlResult:
         """Return the key's version, or 0 if it does not exist, and its remaining TTL in ms."""
         return await self._ttl_client().get_ttl(key_of(key), timeout)
 
-    async def prolong(
+    async def renew_ttls(
         self, keys: Mapping[bytes, Version], timeout: float | None = None
     ) -> Sequence[bytes]:
         """Restart the TTLs of keys in one shard, each only if it still has the given version.
@@ -1667,14 +1673,14 @@ class Clerk:
         Returns:
             The keys that were not renewed because they no longer exist or were overwritten.
         """
-        return await self._ttl_client().prolong(keys, timeout)
+        return await self._ttl_client().renew_ttls(keys, timeout)
 
-    async def give_life(
+    async def set_ttls(
         self,
         keys: Mapping[bytes, Version],
         ms: int | None,
         *,
-        at_once: int = PROLONG_KEYS_MAX,
+        at_once: int = RENEW_KEYS_MAX,
         timeout: float | None = None,
     ) -> Sequence[bytes]:
         """Set the TTL of each key, if it still has the given version.
@@ -1696,7 +1702,7 @@ class Clerk:
             keys, at_once, timeout, lambda part, left: client.set_ttl(part, ms, left)
         )
 
-    def trials(self, timeout: float | None) -> RetryPolicy:
+    def retry_policy(self, timeout: float | None) -> RetryPolicy:
         """Return the retry policy for an operation with this timeout. Thread-safe."""
         seconds = self._operations.seconds(timeout)
         if not seconds > 0:
@@ -1713,7 +1719,7 @@ class Clerk:
     @property
     def watches_reads(self) -> bool:
         """Whether `OwnWrites` must see every read, because this client has used hinted writes."""
-        return self._keepers is not None
+        return self._hint_nodes is not None
 
     def remember(self, key: bytes | None, version: Version, is_delete: bool) -> None:
         """Record an acknowledged write for `OwnWrites`, except a delete that left no tombstone."""
@@ -1847,12 +1853,12 @@ class Clerk:
         return given
 
     async def _live(self, key: bytes, ms: int, timeout: float | None) -> bool:
-        trials = self.trials(timeout)
-        while trials.left > 0:
-            life = await self.life(key, timeout=trials.left)
-            if not life.version:
+        retry_policy = self.retry_policy(timeout)
+        while retry_policy.left > 0:
+            ttl_result = await self.get_ttl(key, timeout=retry_policy.left)
+            if not ttl_result.version:
                 return False
-            if not await self.give_life({key: life.version}, ms, timeout=trials.left):
+            if not await self.set_ttls({key: ttl_result.version}, ms, timeout=retry_policy.left):
                 return True
         raise Unavailable(
             "timed out changing the TTL because the key kept being overwritten; it has the "
@@ -1874,7 +1880,7 @@ class Clerk:
         Args:
             ask: Called with a chunk and the remaining seconds.
         """
-        trials = self.trials(timeout)
+        retry_policy = self.retry_policy(timeout)
         routing = await self._operations.routing(timeout)
         by_shard: dict[ShardId, list[bytes]] = {}
         for name in keys:
@@ -1887,8 +1893,8 @@ class Clerk:
         said: list[bytes] = []
         for begin in range(0, len(parts), PARTS_AT_ONCE):
             some = parts[begin : begin + PARTS_AT_ONCE]
-            asked = [ask(part, trials.left) for part in some]
-            for each in await asyncio.gather(*asked, return_exceptions=True):
+            requests = [ask(part, retry_policy.left) for part in some]
+            for each in await asyncio.gather(*requests, return_exceptions=True):
                 if isinstance(each, BaseException):
                     raise each
                 said += each

@@ -48,7 +48,7 @@ async def find_cluster(
     loop = asyncio.get_running_loop()
     until = loop.time() + timeout
     found: dict[str, ClusterInfo] = {}
-    troubles: dict[str, str] = {}
+    failures: dict[str, str] = {}
 
     async def ask(address: str) -> None:
         pause, left = FIRST_SECONDS, timeout
@@ -58,14 +58,14 @@ async def find_cluster(
                 answer = await cluster_at(Address(address), timeout=left, tls=tls)
             except RpcError as error:
                 # The last attempt may time out only because it has so little time left.
-                if address not in troubles or loop.time() < until:
-                    troubles[address] = str(error).removeprefix(f"{address} ")
+                if address not in failures or loop.time() < until:
+                    failures[address] = str(error).removeprefix(f"{address} ")
                 is_peer_dead = isinstance(error, Refused) and error.code not in _LATER
             else:
                 if len(answer.cluster) == CLUSTER_BYTES:
                     found[address] = answer
                     return
-                troubles[address] = "responds, but does not belong to a cluster"
+                failures[address] = "responds, but does not belong to a cluster"
             pause = min(pause, until - loop.time() - LAST_SECONDS)
             if is_peer_dead or found or not again or pause < PAUSE_SECONDS_MIN:
                 return
@@ -79,14 +79,14 @@ async def find_cluster(
             done, waiting = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
                 task.result()  # Propagate unexpected exceptions.
-        unheard = [asks[address] for address in asks if address not in {*found, *troubles}]
-        if found and unheard:
-            await asyncio.wait(unheard, timeout=GRACE_SECONDS)
+        silent = [asks[address] for address in asks if address not in {*found, *failures}]
+        if found and silent:
+            await asyncio.wait(silent, timeout=GRACE_SECONDS)
     finally:
         await cancel_and_wait(*asks.values())
     if not found:
         # Keep the given order, so that a caller who retries can see whether anything changed.
-        raise no_node_reachable_error({address: troubles[address] for address in asks})
+        raise no_node_reachable_error({address: failures[address] for address in asks})
     first, answer = next(iter(found.items()))
     for address, (other, *_) in found.items():
         if other != answer.cluster:

@@ -121,7 +121,7 @@ class HintNodes:
             if act is HintedOp.GET and own is not None and own.row is not None:
                 left = min(left, seconds / 2)  # Another node may have a newer value than `recall`.
             try:
-                told = await self._ask(home, act, key, value, min(left, ANSWER_SECONDS), own)
+                reply = await self._ask(home, act, key, value, min(left, ANSWER_SECONDS), own)
             except Unreachable:
                 await self._lose(home)
                 continue
@@ -142,19 +142,19 @@ class HintNodes:
                 raise from_rpc_refusal(refusal) or InvalidArgument(refusal.message) from None
             if self._home == home:  # A concurrent call may have given up on the node.
                 self._heard_at = self._loop.time()
-            if _checked(told) is None:
+            if _checked(reply) is None:
                 return None
             if act is HintedOp.GET:
-                return self.own.read(key, own, told)
+                return self.own.read(key, own, reply)
             if (
-                told.end is not HintedStatus.SUPERSEDED
+                reply.end is not HintedStatus.SUPERSEDED
             ):  # If a concurrent call overtook the write, stamp it again.
                 assert own is not None, "a write has a stamp"
-                self.own.acknowledged(key, own.stamp, value, told)
+                self.own.acknowledged(key, own.stamp, value, reply)
                 return (
-                    told._replace(end=HintedStatus.KEPT)
-                    if told.end is HintedStatus.FORKED
-                    else told
+                    reply._replace(end=HintedStatus.KEPT)
+                    if reply.end is HintedStatus.FORKED
+                    else reply
                 )
         return None  # The caller's request to the group reports that the client is closed.
 
@@ -177,10 +177,10 @@ class HintNodes:
                 # A 0.3.0 node denies an unknown method to a user who is not an operator.
                 if refusal.code != "UNIMPLEMENTED" and from_rpc_refusal(refusal) is None:
                     raise
-        told = await self._call(to, KEEP, question, seconds)
+        reply = await self._call(to, KEEP, question, seconds)
         if self._loop.time() > self._old_until:
             self._old_until = self._loop.time() + SURE_SECONDS
-        return told._replace(base=Base(told.version) if told.version else own.base)
+        return reply._replace(base=Base(reply.version) if reply.version else own.base)
 
     async def _call(
         self, to: Address, method: str, question: Question, seconds: float
@@ -253,11 +253,11 @@ class HintNodes:
         another `LOOK_SECONDS`.
         """
         said: dict[Address, HintQueueStatus | None] = {}
-        news = asyncio.Event()
+        answered = asyncio.Event()
 
         async def ask(node: Address) -> None:
             said[node] = await self._about_of(node, seconds)
-            news.set()
+            answered.set()
 
         def is_open() -> bool:
             """Return whether a pending node precedes all that are known to accept hints."""
@@ -277,8 +277,8 @@ class HintNodes:
                     if any(said.values()):
                         until = min(until, self._loop.time() + LOOK_SECONDS)
                     async with asyncio.timeout_at(until):
-                        await news.wait()
-                    news.clear()
+                        await answered.wait()
+                    answered.clear()
         finally:
             await cancel_and_wait(*asks)
         return {node: about for node in nodes if (about := said.get(node)) is not None}
@@ -304,14 +304,14 @@ async def _pause_before_search(left: float) -> None:
     await asyncio.sleep(SEARCH_PAUSE_SECONDS)
 
 
-def _checked(told: HintedReply) -> HintedReply | None:
+def _checked(reply: HintedReply) -> HintedReply | None:
     """Return the node's response, or None if it does not handle the key. Raise its errors."""
-    match told.end:
+    match reply.end:
         case HintedStatus.NOT_HERE:
             return None
         case HintedStatus.REFUSED:
-            raise Unavailable(told.why)
+            raise Unavailable(reply.why)
         case HintedStatus.UNKNOWN:
-            raise OutcomeUnknown(told.why)
+            raise OutcomeUnknown(reply.why)
         case HintedStatus.DONE | HintedStatus.KEPT | HintedStatus.SUPERSEDED | HintedStatus.FORKED:
-            return told
+            return reply

@@ -167,10 +167,12 @@ async def with_ttls(store: "Clerk", rows: AsyncIterator[Listed]) -> AsyncIterato
 async def _current_rows(store: "Clerk", page: Sequence[Listed]) -> list[RowToExport]:
     async def current(row: Listed, is_reread: bool = False) -> RowToExport | None:
         key = row.key
-        life = await store.life(key)
-        if life is NO_TTL or life.version == row.version:
-            return RowToExport(row, None if life.left_ms is None else life.left_ms / 1000)
-        if not life.version:
+        ttl_result = await store.get_ttl(key)
+        if ttl_result is NO_TTL or ttl_result.version == row.version:
+            return RowToExport(
+                row, None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
+            )
+        if not ttl_result.version:
             return None
         # Separate reads may never agree on a busy key. The atomic read is not the first choice,
         # because it rejects files and nodes before 0.3.0 do not support it.

@@ -163,14 +163,14 @@ class PageFetcher:
             groups: dict[GroupId, list[ShardId]] = {}
             for shard in missing:
                 groups.setdefault(self._route.redirects.group(view.config, shard), []).append(shard)
-            asked = []
+            requests = []
             for gid, shards in groups.items():
                 starts = {shard: missing[shard] for shard in shards[:FRAME_OPERATIONS_MAX]}
                 # Every group may have keys under every common prefix.
                 rows = rows_wanted(rows_max, of if self.bounds.delimiter else len(starts), of)
-                asked.append(self._ask(view, gid, starts, rows, len(groups), until))
+                requests.append(self._ask(view, gid, starts, rows, len(groups), until))
             steps: list[RetryAction] = []
-            for run, step in await asyncio.gather(*asked):
+            for run, step in await asyncio.gather(*requests):
                 for shard in run.shards:
                     del missing[shard]
                 if run.rows:
@@ -203,8 +203,8 @@ class PageFetcher:
             age = self._age_ms / 1000 if known else None
             return TooStale(self._way.reading.age_ms_max / 1000, age)
         outage = self._network.outage()
-        trouble = outage or self._route.trouble
-        about = f" ({trouble})" if trouble else ""
+        failure = outage or self._route.failure
+        about = f" ({failure})" if failure else ""
         error = Unavailable(self.timeout_message.format(about=about))
         error.outage = outage
         return error
@@ -245,7 +245,7 @@ class PageFetcher:
                 self._room = max(FRAME_BYTES_MIN, bytes_max // 2)
                 silent = self._silent[gid] = self._silent.get(gid, 0) + 1
                 if silent % len(members) == 0:
-                    self._route.unheard(view, gid, cursors)
+                    self._route.group_unresponsive(view, gid, cursors)
             return self._member_failed(gid, to, str(error) or "request timed out", members)
         self._silent.pop(gid, None)
         self._room = min(2 * self._room, PAGE_BYTES_MAX)
@@ -304,7 +304,7 @@ class PageFetcher:
         open_: dict[ShardId, bytes] = {}
         through = reply.rows[-1].key if reply.rows else b""
         steps: list[RetryAction] = []
-        in_vain = False
+        member_failed = False
         furthest = min if self.bounds.reverse else max
         for shard, part in zip(cursors, reply.parts, strict=True):
             if isinstance(part, ShardPage):
@@ -316,13 +316,13 @@ class PageFetcher:
                 if session is not None:
                     session.note(shard, part.epoch, reply.applied)
             elif isinstance(part, Refusal):
-                in_vain = in_vain or part.trouble is not ReadFailureReason.REPLY_FULL
-                if part.trouble is ReadFailureReason.TOO_OLD:
+                member_failed = member_failed or part.failure is not ReadFailureReason.REPLY_FULL
+                if part.failure is ReadFailureReason.TOO_OLD:
                     known = UNKNOWN_AGE_MS if self._age_ms is None else self._age_ms
                     self._age_ms = min(known, part.age_ms)
             else:
                 steps.append(self._route.elsewhere(view, gid, shard, part))
-        if in_vain or self._spreads:  # Use the next replica.
+        if member_failed or self._spreads:  # Use the next replica.
             self._route.turn(gid)
         step = next(
             (one for one in (RetryAction.REFRESH, RetryAction.GO) if one in steps),
@@ -331,11 +331,11 @@ class PageFetcher:
         return SortedRun(deque(reply.rows), found, open_), step
 
     def _member_failed(
-        self, gid: GroupId, to: Address, trouble: str, members: Sequence[Address]
+        self, gid: GroupId, to: Address, failure: str, members: Sequence[Address]
     ) -> tuple["SortedRun", RetryAction]:
         """Record a member's failure, so that the next request goes to another member."""
-        self._route.trouble = with_address(to, trouble)
-        return NO_RUN, RetryAction.REFRESH if self._route.in_vain(
+        self._route.failure = with_address(to, failure)
+        return NO_RUN, RetryAction.REFRESH if self._route.member_failed(
             gid, to, members
         ) else RetryAction.PAUSE
 

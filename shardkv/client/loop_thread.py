@@ -196,7 +196,7 @@ class LoopThread(threading.Thread):
         self._birth = threading.Lock()
         self._is_wanted = True
         self._has_loop = False
-        self._told = _taken()  # Released when the loop exists or its creation has failed.
+        self._created = _taken()  # Released when the loop exists or its creation has failed.
         self._failure: Exception | None = None
 
     def begin(self) -> None:
@@ -205,7 +205,7 @@ class LoopThread(threading.Thread):
             green_threads.start_thread(self.run)
         else:
             self.start()
-        self._told.acquire()
+        self._created.acquire()
         if self._failure is not None:
             raise self._failure
 
@@ -218,20 +218,20 @@ class LoopThread(threading.Thread):
             )
         except Exception as error:  # For example, the process is out of file descriptors.
             self._failure = error
-            self._told.release()
+            self._created.release()
             return
         try:
             with self._birth:
                 if not self._is_wanted:
                     return
                 self.loop, self._has_loop = loop, True
-            self._told.release()
+            self._created.release()
             asyncio.set_event_loop(loop)
             loop.run_forever()
         finally:
             loop.close()
 
-    def forgo(self) -> bool:
+    def needs_stop(self) -> bool:
         """Return whether a loop exists and must be stopped. If not, none will be started."""
         with self._birth:
             self._is_wanted = False
@@ -254,7 +254,7 @@ def _taken() -> "threading.Lock | green_threads.OneShotEvent":
 
 
 _shared: dict[int, LoopThread] = {}
-_births: dict[int, threading.RLock] = {}
+_creation_locks: dict[int, threading.RLock] = {}
 
 
 def process_init_lock() -> threading.RLock:
@@ -263,7 +263,7 @@ def process_init_lock() -> threading.RLock:
     Each process has its own, because a lock that another thread held during a fork would never be
     released in the child.
     """
-    return _births.setdefault(os.getpid(), threading.RLock())
+    return _creation_locks.setdefault(os.getpid(), threading.RLock())
 
 
 def shared() -> LoopThread:
@@ -275,7 +275,7 @@ def shared() -> LoopThread:
                 thread.begin()
                 thread.loop.set_task_factory(_noting)
             except BaseException:
-                if thread.forgo():
+                if thread.needs_stop():
                     thread.end(CLOSE_SECONDS)
                 raise
             _shared[os.getpid()] = thread
@@ -420,7 +420,7 @@ class RunningStore(Generic[Own]):
             tasks = self._tasks if self._is_client else asyncio.all_tasks()
             await cancel_and_wait(*(task for task in tasks if task is not asyncio.current_task()))
 
-        if not self._is_client and not self._thread.forgo():
+        if not self._is_client and not self._thread.needs_stop():
             return
         try:
             self._hand_over(cancel_the_rest).result(2 * CLOSE_SECONDS)

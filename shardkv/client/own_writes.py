@@ -76,29 +76,29 @@ class OwnWrites:
         return own
 
     def acknowledged(
-        self, key: bytes, stamp: Stamp, value: bytes | None, told: HintedReply
+        self, key: bytes, stamp: Stamp, value: bytes | None, reply: HintedReply
     ) -> None:
         """Record that a node applied or hinted a write, unless a later write has started."""
         last = self.last(key)
         if last is None or last.stamp == stamp:
-            row = Row(value, told.version)
-            stamp = stamp.forked() if told.end is HintedStatus.FORKED else stamp
+            row = Row(value, reply.version)
+            stamp = stamp.forked() if reply.end is HintedStatus.FORKED else stamp
             self._set(
-                key, OwnWrite(told.base, stamp, row, told.end is not HintedStatus.DONE, stamp)
+                key, OwnWrite(reply.base, stamp, row, reply.end is not HintedStatus.DONE, stamp)
             )
 
-    def read(self, key: bytes, before: OwnWrite | None, told: HintedReply) -> HintedReply:
+    def read(self, key: bytes, before: OwnWrite | None, reply: HintedReply) -> HintedReply:
         """Return a node's response to a read, or the client's own write if the node is behind it.
 
         Args:
             before: What `last` returned when the read began.
         """
-        if before is not None and before.row is not None and _is_behind(told, before):
-            return told._replace(
+        if before is not None and before.row is not None and _is_behind(reply, before):
+            return reply._replace(
                 end=HintedStatus.DONE, value=before.row.value, version=before.row.version
             )
-        self._saw(key, before, Row(told.value, told.version))
-        return told._replace(end=HintedStatus.DONE)
+        self._saw(key, before, Row(reply.value, reply.version))
+        return reply._replace(end=HintedStatus.DONE)
 
     def recall(self, key: bytes) -> HintedReply | None:
         """Return the client's own write as the response to a read that no node has answered."""
@@ -114,8 +114,8 @@ class OwnWrites:
         own = self.begin(key)
         done = await writing
         base = Base(Version(0), done or own.base.position) if value is None else Base(done)
-        told = HintedReply(HintedStatus.DONE, base.version, base=base)
-        self.acknowledged(key, own.stamp, value, told)
+        reply = HintedReply(HintedStatus.DONE, base.version, base=base)
+        self.acknowledged(key, own.stamp, value, reply)
         return done
 
     async def watch(self, key: bytes, reading: Awaitable[Row]) -> Row:
@@ -146,14 +146,14 @@ class OwnWrites:
             self._bytes -= _size(key, own)
 
 
-def _is_behind(told: HintedReply, own: OwnWrite) -> bool:
+def _is_behind(reply: HintedReply, own: OwnWrite) -> bool:
     """Return whether the state that a node reports precedes the client's own write."""
-    if told.end is HintedStatus.SUPERSEDED:
+    if reply.end is HintedStatus.SUPERSEDED:
         return True
-    if told.changed_at is None:
+    if reply.changed_at is None:
         return False
     # A hinted write is newer than the state it is based on.
-    return told.changed_at < own.base.position + own.is_hinted
+    return reply.changed_at < own.base.position + own.is_hinted
 
 
 def _size(key: bytes, own: OwnWrite) -> int:

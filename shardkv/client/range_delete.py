@@ -183,10 +183,10 @@ class RangeDeletes(Operations):
         else:
             super()._refused(pending, message)
 
-    def _trouble(self, pending: Pending) -> str:
+    def _failure(self, pending: Pending) -> str:
         if isinstance(pending, StepPending) and pending.held_up:
             return _NOT_ENABLED
-        return super()._trouble(pending)
+        return super()._failure(pending)
 
 
 class _Run:
@@ -259,18 +259,22 @@ async def delete_and_report(
 
     Every attempt is conditional and deduplicated, so the one that succeeds proves the answer.
     """
-    trials = clerk.trials(timeout)
+    retry_policy = clerk.retry_policy(timeout)
     expected = 0
-    while trials.left > 0:
+    while retry_policy.left > 0:
         for _ in range(2):  # The first rejection reveals the version.
             try:
-                await clerk.delete(key, if_version=expected, session=session, timeout=trials.left)
+                await clerk.delete(
+                    key, if_version=expected, session=session, timeout=retry_policy.left
+                )
             except VersionMismatch as mismatch:
                 expected = mismatch.version
             else:
                 return expected != 0
         try:  # Another client is writing the key, so accept any version.
-            await clerk.txn([Version(key)], [Delete(key)], session=session, timeout=trials.left)
+            await clerk.txn(
+                [Version(key)], [Delete(key)], session=session, timeout=retry_policy.left
+            )
         except CheckFailed:
             expected = 0
         else:

@@ -115,7 +115,7 @@ async def merge_seen(
 
 async def merge(
     txn: Callable[..., Awaitable[Done]],
-    life: Callable[..., Awaitable[TtlResult]],
+    get_ttl: Callable[..., Awaitable[TtlResult]],
     key: bytes,
     value: bytes | str | None,
     copies: Iterable[Listed],
@@ -141,7 +141,7 @@ async def merge(
     if value is not None:
         loop = asyncio.get_running_loop()
         began = loop.time()
-        if (await life(key, timeout=timeout)).left_ms is not None:
+        if (await get_ttl(key, timeout=timeout)).left_ms is not None:
             writes[0] = Put(key, value, if_version, KEEP)
         if timeout is not None:
             timeout -= loop.time() - began

@@ -86,10 +86,10 @@ class SizeScan:
             async with asyncio.timeout(self._timeout) as deadline:
                 await self._scan(deadline)
         except TimeoutError:
-            trouble = self._network.outage() or self._route.trouble or "no node responded"
+            failure = self._network.outage() or self._route.failure or "no node responded"
             raise Unavailable(
                 f"timed out with {len(self._cursors)} of {nshards} shards left to scan "
-                f"({trouble}); retry when they are available"
+                f"({failure}); retry when they are available"
             ) from None
         heaviest = self._prefixes.heaviest(self._options.limit)
         return UsageReport(
@@ -150,7 +150,7 @@ class SizeScan:
             if reply.shards:
                 return self._add(view, gid, shards, reply)
         reason = f"cannot serve group {gid} at the moment" if failure is None else _reason(failure)
-        route.trouble = f"{to} {reason}"
+        route.failure = f"{to} {reason}"
         if reason == _TOO_OLD:
             self._older.add(to)
             if self._older.issuperset(members):
@@ -158,9 +158,9 @@ class SizeScan:
                     f"cannot scan group {gid}: each of its nodes {_TOO_OLD}; "
                     f"upgrade at least one of {', '.join(members)}"
                 )
-        if not route.in_vain(gid, to, members):
+        if not route.member_failed(gid, to, members):
             return [RetryAction.PAUSE]
-        route.unheard(view, gid, shards)
+        route.group_unresponsive(view, gid, shards)
         return [RetryAction.REFRESH]
 
     def _add(
@@ -259,8 +259,8 @@ async def _view(network: Network, seconds: float, *, refresh: bool = False) -> V
                 await asyncio.sleep(backoff.next())
             return view
     except TimeoutError:
-        trouble = network.outage() or "no node responded"
-        raise Unavailable(f"timed out fetching the shard configuration ({trouble})") from None
+        failure = network.outage() or "no node responded"
+        raise Unavailable(f"timed out fetching the shard configuration ({failure})") from None
 
 
 def _reason(error: Exception) -> str:

@@ -142,10 +142,10 @@ class WatchState:
         place = self._shards[shards[0]].place
         if place.shards == shards:
             return (WatchPosition(shards, place.mark),)
-        alike: dict[Mark | None, list[ShardId]] = {}
+        by_mark: dict[Mark | None, list[ShardId]] = {}
         for shard in shards:
-            alike.setdefault(self._shards[shard].place.mark, []).append(shard)
-        return tuple([WatchPosition(tuple(sorted(some)), mark) for mark, some in alike.items()])
+            by_mark.setdefault(self._shards[shard].place.mark, []).append(shard)
+        return tuple([WatchPosition(tuple(sorted(some)), mark) for mark, some in by_mark.items()])
 
     def tells(self, shards: Iterable[ShardId]) -> bool:
         """Return whether a listing of these shards is reported directly, and so needs values."""

@@ -51,8 +51,8 @@ from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.limits import MIB
 from shardkv.protocol.change_feed import (
     ChangeFeedReply,
+    ChangeFeedRequest,
     HistoryLost,
-    NewsQuestion,
     Shards,
 )
 from shardkv.protocol.kv import BadFrame, Status
@@ -122,7 +122,7 @@ class Feed:
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._look = asyncio.Event()
         self._begun = asyncio.Event()
-        self._news = asyncio.Event()
+        self._changed = asyncio.Event()
         self._room = asyncio.Event()
         self._room.set()
         self._fresh: Sequence[Change] = ()
@@ -147,9 +147,9 @@ class Feed:
                 await self._begun.wait()
         except TimeoutError:
             outage = self._means.network.outage()
-            trouble = outage or self._route.trouble
+            failure = outage or self._route.failure
             raise Unavailable(
-                f"timed out starting the watch{trouble and f' ({trouble})'}"
+                f"timed out starting the watch{failure and f' ({failure})'}"
             ) from None
         if self.failure is not None:
             raise self.failure
@@ -165,8 +165,8 @@ class Feed:
         while not self.has_changes and not self._closed and not (until_listed and self._has_listed):
             if self.failure is not None:
                 raise self.failure
-            self._news.clear()
-            await self._news.wait()
+            self._changed.clear()
+            await self._changed.wait()
 
     @property
     def _has_listed(self) -> bool:
@@ -215,7 +215,7 @@ class Feed:
         self._fresh = ()
         self._held.clear()
         self._begun.set()
-        self._news.set()
+        self._changed.set()
         for task in self._tasks:
             task.cancel()
 
@@ -232,7 +232,7 @@ class Feed:
         if self.failure is None:
             self.failure = error
         self._begun.set()
-        self._news.set()
+        self._changed.set()
         for task in self._tasks:
             task.cancel()
 
@@ -248,7 +248,7 @@ class Feed:
             self._tell(changes)
         elif changes:
             self._fresh, self._taken = changes, 0
-            self._news.set()
+            self._changed.set()
 
     def _tell(self, changes: Iterable[Change | None]) -> None:
         """Add events to the buffer, coalescing them by key and skipping None."""
@@ -264,7 +264,7 @@ class Feed:
             held[key] = change  # A key keeps its position, so a hot key is not starved.
         self._held_bytes = size
         if held:
-            self._news.set()
+            self._changed.set()
         if not self._has_room:
             self._room.clear()
 
@@ -447,7 +447,7 @@ class Feed:
             except ShardKVError as error:
                 if not error.retriable:
                     raise
-                self._route.trouble = str(error)
+                self._route.failure = str(error)
                 await asyncio.sleep(backoff.next())
 
     async def _question(
@@ -460,7 +460,9 @@ class Feed:
         seconds = WAIT_SECONDS if stage is Stage.FOLLOW else 0.0
         key, whole, _ = self._wanted
         places = following.places(shards)
-        question = NewsQuestion(gid, self._route.number, int(seconds * 1000), key, whole, places)
+        question = ChangeFeedRequest(
+            gid, self._route.number, int(seconds * 1000), key, whole, places
+        )
         timeout = seconds + CALL_SECONDS
         try:
             if stage is Stage.FOLLOW:
@@ -474,7 +476,7 @@ class Feed:
             if reply.status is Status.ANSWERED and not _names(reply, shards):
                 raise BadFrame("the response covers different shards than the request")
         except LeaderMoved as moved:
-            self._route.trouble = f"{to}: {moved}"
+            self._route.failure = f"{to}: {moved}"
             if moved.leader is not None:
                 self._route.led_by(gid, moved.leader)
             if moved.leader not in members:
@@ -487,19 +489,19 @@ class Feed:
                 raise denied from None
             if isinstance(error, Refused) and error.code == "INVALID_ARGUMENT":
                 raise InvalidArgument(error.message) from None
-            self._route.trouble = with_address(to, str(error) or "request timed out")
+            self._route.failure = with_address(to, str(error) or "request timed out")
             if isinstance(error, Refused) and error.code == "UNIMPLEMENTED":
-                self._route.trouble = f"{to} runs a version that does not support watches"
+                self._route.failure = f"{to} runs a version that does not support watches"
             await self._member_failed(view, gid, shards, to, members)
             return None
         if reply.status is Status.ANSWERED:
             self._route.led_by(gid, to)
             self._backoff(gid).reset()
-            self._route.trouble = ""
+            self._route.failure = ""
             if stage is Stage.LOST:  # A list and reads follow; they must not try the old leader.
                 self._means.network.led_by(gid, to)
             return heard
-        self._route.trouble = f"{to} is not the leader of group {gid}"
+        self._route.failure = f"{to} is not the leader of group {gid}"
         leader = Address(reply.leader)
         if reply.status is Status.NOT_LEADER and leader in members and leader != to:
             self._route.led_by(gid, leader)
@@ -515,8 +517,8 @@ class Feed:
 
         If no member responds, the shards may still be at their previous owner.
         """
-        if self._route.in_vain(gid, to, members):
-            self._route.unheard(view, gid, shards)
+        if self._route.member_failed(gid, to, members):
+            self._route.group_unresponsive(view, gid, shards)
             self._means.network.outage()
             await self._means.network.view(True, False)
         await self._pause(gid)
@@ -535,19 +537,19 @@ class Feed:
         """List these shards, and report the differences from the known state."""
         following = self._following
         assert following is not None, "the watch state must be initialized"
-        told = following.tells(shards)
+        reported = following.tells(shards)
         following.begin_list(shards)
         try:
-            async for rows in self._rows(shards, told):
+            async for rows in self._rows(shards, reported):
                 for row in rows:
                     following.listed(row)
-                if told:
+                if reported:
                     self._tell(map(following.changed, rows))
                     await self._room.wait()
         except ShardKVError as error:
             if not error.retriable:
                 raise
-            self._route.trouble = str(error)  # The whole list is retried after the pause.
+            self._route.failure = str(error)  # The whole list is retried after the pause.
             await asyncio.sleep(self._means.rng.uniform(0, AGAIN_SECONDS))
             return
         finally:
@@ -557,7 +559,7 @@ class Feed:
         if following.has_begun:
             self._begun.set()
         await self._read(following, differ)
-        self._news.set()  # Wake consumers that wait for the end of the listing.
+        self._changed.set()  # Wake consumers that wait for the end of the listing.
 
     async def _rows(
         self, shards: Sequence[ShardId], values: bool

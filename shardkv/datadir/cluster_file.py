@@ -62,7 +62,7 @@ class ClusterFile:
     """The requested replication factor, or 0 in files from versions that did not record it."""
 
     @property
-    def copies_asked(self) -> int:
+    def requested_replicas(self) -> int:
         """The requested replication factor, inferred if the file does not record it.
 
         A controller with fewer members than both the default and the number of nodes must have been

@@ -51,7 +51,7 @@ class DiskUsage(NamedTuple):
 OPENING_BYTES: Final = 64 * MIB
 """The space needed to open a node's databases, which flushes their memtables to files."""
 
-PLENTY: Final = DiskUsage(1 << 40, 1 << 40)
+UNLIMITED: Final = DiskUsage(1 << 40, 1 << 40)
 
 
 def disk_usage(directory: Path) -> DiskUsage:
@@ -63,7 +63,7 @@ def disk_usage(directory: Path) -> DiskUsage:
 class DiskSpace:
     """Checks the free space once per second from `start` until `close`, off the write path.
 
-    The attribute `roomy` says whether client writes are accepted.
+    The attribute `has_disk_space` says whether client writes are accepted.
 
     Args:
         look: Returns the current usage of the volume. If it fails, the state is unchanged.
@@ -77,8 +77,8 @@ class DiskSpace:
         percent_min: float = 5.0,
         short: Callable[[], None] = lambda: None,
     ) -> None:
-        self.roomy = True
-        self.space = PLENTY
+        self.has_disk_space = True
+        self.space = UNLIMITED
         self._look = look
         self._percent_min = percent_min
         self._short = short
@@ -99,7 +99,7 @@ class DiskSpace:
     @property
     def warnings(self) -> tuple[str, ...]:
         """The low disk space warning for health reports, if there is one."""
-        if self.roomy:
+        if self.has_disk_space:
             return ()
         mark = self._percent_min
         return (
@@ -116,13 +116,13 @@ class DiskSpace:
             log.warning("failed to determine the free disk space: %s", error)
             return
         mark = self._percent_min
-        if self.roomy and space.percent < mark:
-            self.roomy = False
+        if self.has_disk_space and space.percent < mark:
+            self.has_disk_space = False
             log.warning("%s. Free up disk space", *self.warnings)
-        elif not self.roomy and space.percent >= mark * LIFT:
-            self.roomy = True
+        elif not self.has_disk_space and space.percent >= mark * LIFT:
+            self.has_disk_space = True
             log.warning("%.1f %% of the disk is free: accepting client writes again", space.percent)
-        if not self.roomy:
+        if not self.has_disk_space:
             self._short()
 
 

@@ -109,8 +109,8 @@ def secret_from_sibling_node(directory: Path, cluster: bytes) -> bytes:
     where anyone could plant a secret.
     """
     directory = directory.absolute()
-    cousins = (other / directory.name for other in _entries(directory.parent.parent))
-    for other in (*_entries(directory.parent), *filter(_is_ours, cousins)):
+    candidates = (other / directory.name for other in _entries(directory.parent.parent))
+    for other in (*_entries(directory.parent), *filter(_is_ours, candidates)):
         try:
             secret = node_secret.read(other) if exists(other) else b""
             if secret and identity(other).cluster == cluster:
@@ -220,8 +220,8 @@ def count_restart(directory: Path) -> int:
     """
     file = directory / RESTARTS_FILE
     try:
-        calm = not 0 <= time.time() - file.stat().st_mtime < RESTARTS_SECONDS
-        before = 0 if calm else int(file.read_text())
+        is_stable = not 0 <= time.time() - file.stat().st_mtime < RESTARTS_SECONDS
+        before = 0 if is_stable else int(file.read_text())
     except (OSError, ValueError):  # the first start, or a damaged file
         before = -1
     try:
@@ -452,14 +452,14 @@ async def verify_all_rows(disk: LevelDB) -> None:
     RPCs.
     """
     loop = asyncio.get_running_loop()
-    told = began = loop.time()
+    reported_at = began = loop.time()
     turn_ends = began + TURN_SECONDS
     rows = 0
     for _ in disk.range(b"", LAST_KEY):
         rows += 1
         if rows % ROWS_PER_CHECK == 0 and (now := loop.time()) > turn_ends:
-            if now - told > PROGRESS_SECONDS:
-                told = now
+            if now - reported_at > PROGRESS_SECONDS:
+                reported_at = now
                 log.info("verifying the data", extra={"rows": rows})
             await asyncio.sleep(0)
             turn_ends = loop.time() + TURN_SECONDS

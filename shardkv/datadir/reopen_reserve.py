@@ -24,7 +24,7 @@ ARRIVING_BYTES: Final = 8 * MIB
 """Allowance for the data written before the next check."""
 MERGED_BYTES_MAX: Final = 64 * MIB
 """The most that LevelDB writes in one compaction."""
-PLENTY_BYTES: Final = 1024 * MIB
+AMPLE_BYTES: Final = 1024 * MIB
 """With this much free space, the store's files need not be measured."""
 
 
@@ -41,7 +41,7 @@ class ReopenReserve:
         self, directory: Path, look: Callable[[], DiskUsage], clock: Callable[[], float]
     ) -> None:
         self._directory, self._look, self._clock = directory, look, clock
-        self._roomy = True
+        self._has_disk_space = True
         self._until = clock()
 
     def __call__(self) -> bool:
@@ -51,8 +51,8 @@ class ReopenReserve:
             # a file was deleted during the check; retry next time
             with contextlib.suppress(OSError):
                 free = self._look().free
-                self._roomy = free >= PLENTY_BYTES or free >= self._needed()
-        return self._roomy
+                self._has_disk_space = free >= AMPLE_BYTES or free >= self._needed()
+        return self._has_disk_space
 
     def _needed(self) -> int:
         """Return the bytes needed to flush the WALs, compact once and finish pending writes."""

@@ -150,18 +150,18 @@ def agreed(statuses: Iterable[NodeStatus | None]) -> int | None:
     Raises:
         ConfigError: The nodes disagree.
     """
-    told = {
+    counts = {
         status.nshards: status.node
         for status in statuses
         if status is not None and status.state == "running"
     }
-    if len(told) > 1:
-        words = ", ".join(f"{node} reports {nshards}" for nshards, node in sorted(told.items()))
+    if len(counts) > 1:
+        words = ", ".join(f"{node} reports {nshards}" for nshards, node in sorted(counts.items()))
         raise ConfigError(
             f"the cluster's nodes disagree on the number of shards ({words}): correct "
             "`shards:` on the misconfigured node and restart it"
         )
-    return next(iter(told), None)
+    return next(iter(counts), None)
 
 
 async def _held(log_store: LogStore, data_disk: Disk, *, logs_too: bool) -> int | None:

@@ -48,9 +48,9 @@ class Outage(NamedTuple):
     def needed(self) -> int:
         return len(self.voters) // 2 + 1
 
-    def nodes(self, *voices: VoterState) -> list[str]:
+    def nodes(self, *states: VoterState) -> list[str]:
         """Return the nodes of the voters that are in one of these states."""
-        return [node for node, voice in self.voters if voice in voices]
+        return [node for node, state in self.voters if state in states]
 
 
 def outages(seen: Seen, members: Mapping[int, Sequence[str]]) -> tuple[Outage, ...]:
@@ -87,7 +87,7 @@ def _outage(gid: int, seen: Seen, members: Sequence[str]) -> Outage:
         (r for r in found if r.leader and not r.stopped), key=lambda r: r.term, default=None
     )
     if not found:
-        voters = tuple((node, _voice_of_node(node, seen)) for node in members)
+        voters = tuple((node, _state_from_node(node, seen)) for node in members)
         return Outage(gid, "", voters)
     newest = max(found, key=lambda replica: (replica.membership_at, replica.last))
     both = [
@@ -95,7 +95,7 @@ def _outage(gid: int, seen: Seen, members: Sequence[str]) -> Outage:
         for some in (newest.voters, newest.outgoing)
         if some
     ]
-    sets = [_voices(some, newest, seen) for some in both]
+    sets = [_voter_states(some, newest, seen) for some in both]
     # Report the voter set that is furthest from its quorum.
     worst = min(sets, key=_spare, default=())
     return Outage(gid, heard.leader if heard is not None else "", worst)
@@ -103,25 +103,25 @@ def _outage(gid: int, seen: Seen, members: Sequence[str]) -> Outage:
 
 def _spare(voters: tuple[tuple[str, VoterState], ...]) -> int:
     """Return the number of running voters minus the quorum size."""
-    return sum(voice is VoterState.RUNS for _, voice in voters) - (len(voters) // 2 + 1)
+    return sum(state is VoterState.RUNS for _, state in voters) - (len(voters) // 2 + 1)
 
 
-def _voices(
+def _voter_states(
     voters: Iterable[MemberStatus], group: ReplicaStatus, seen: Seen
 ) -> tuple[tuple[str, VoterState], ...]:
     found = []
     for member in voters:
-        voice = _voice_of_node(member.node, seen)
+        state = _state_from_node(member.node, seen)
         status = seen.get(member.node)
-        if voice is VoterState.STOPPED and status is not None:
+        if state is VoterState.STOPPED and status is not None:
             own = status.replica(group.gid)
             if own is not None and own.uuid == group.uuid and not own.stopped:
-                voice = VoterState.RUNS
-        found.append((member.node, voice))
+                state = VoterState.RUNS
+        found.append((member.node, state))
     return tuple(found)
 
 
-def _voice_of_node(node: str, seen: Seen) -> VoterState:
+def _state_from_node(node: str, seen: Seen) -> VoterState:
     """Return the state of a voter, assuming that its node has no running replica."""
     if node not in seen:
         return VoterState.UNASKED
@@ -140,12 +140,12 @@ def describe_outages(
         commands: The command that starts each node, if known.
         groups: All groups in the cluster. If all have the same problem, none is named.
     """
-    told: dict[str, list[int]] = {}
+    by_message: dict[str, list[int]] = {}
     for outage in found:
-        told.setdefault(_describe_outage(outage, commands), []).append(outage.gid)
-    if len(told) == 1 and set(groups) <= {outage.gid for outage in found}:
-        return next(iter(told))
-    return "; ".join(f"{_names(gids)}: {text}" for text, gids in told.items())
+        by_message.setdefault(_describe_outage(outage, commands), []).append(outage.gid)
+    if len(by_message) == 1 and set(groups) <= {outage.gid for outage in found}:
+        return next(iter(by_message))
+    return "; ".join(f"{_names(gids)}: {text}" for text, gids in by_message.items())
 
 
 def describe_no_response(nodes: int, command: str) -> str:
@@ -186,11 +186,11 @@ def _describe_outage(outage: Outage, commands: Mapping[str, str]) -> str:
             f"{_count(len(runs), len(voters))}, but there is no leader: either an election is "
             "in progress, or the nodes cannot reach each other at their peer addresses"
         )
-    if unasked := outage.nodes(VoterState.UNASKED):
+    if no_address := outage.nodes(VoterState.UNASKED):
         return (
             f"a quorum needs {needed} of {join_names([node for node, _ in voters], 'and')} to "
             "be running and connected; this client has no address for "
-            f"{join_names(unasked, 'or')}"
+            f"{join_names(no_address, 'or')}"
         )
     return _shortage(outage, commands)
 

@@ -68,7 +68,7 @@ def reasons_not_ready(
 
 def leaderless_replicas(status: NodeStatus, well: Collection[int]) -> list[ReplicaStatus]:
     """Return the once-healthy replicas that lost their leader while other replicas have one."""
-    living = [one for one in status.replicas if not one.stopped]
-    if not any(one.leader for one in living):
+    running = [one for one in status.replicas if not one.stopped]
+    if not any(one.leader for one in running):
         return []
-    return [one for one in living if not one.leader and one.gid in well]
+    return [one for one in running if not one.leader and one.gid in well]

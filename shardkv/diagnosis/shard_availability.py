@@ -80,14 +80,14 @@ async def not_served(transport: Transport, config: ShardConfig | None, seen: See
     if config is None:
         return []
     missing = unserved(config, seen)
-    told = []
+    lines = []
     for gid, shards in missing.items():
         which = (
             f"shard{'s'[: len(shards) > 1]} {join_names([str(shard) for shard in shards], 'and')}"
         )
         found = leader_of(gid, seen)
         assert found is not None, "unserved() returns only groups that have a leader"
-        told.append(f"group {gid}, led by {found[0]}, is not serving {which}")
+        lines.append(f"group {gid}, led by {found[0]}, is not serving {which}")
     leaders = [
         (int(gid), *found)
         for gid in config.groups
@@ -96,7 +96,7 @@ async def not_served(transport: Transport, config: ShardConfig | None, seen: See
     answers = await asyncio.gather(
         *(_read(transport, config, seen, gid, node, group) for gid, node, group in leaders)
     )
-    return [*told, *filter(None, answers)]
+    return [*lines, *filter(None, answers)]
 
 
 async def _read(

@@ -85,12 +85,15 @@ async def survey(
         transport, list(dict.fromkeys((*addresses, *known))), admin.STATUS, NodeStatus
     )
     up = [status.client for status in answers.values() if isinstance(status, NodeStatus)]
-    told, view = await asyncio.gather(
+    replies, view = await asyncio.gather(
         ask_all(transport, up, HOMES, NodeLocations),
         fetch_newest_view(transport, [Address(at) for at in up]),
     )
     for home in [
-        home for found in told.values() if isinstance(found, NodeLocations) for home in found.nodes
+        home
+        for found in replies.values()
+        if isinstance(found, NodeLocations)
+        for home in found.nodes
     ]:
         if home.client not in known or not known[home.client].directory:
             known[home.client] = home  # Otherwise keep the earlier, more complete entry.

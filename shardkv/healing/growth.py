@@ -32,9 +32,9 @@ from shardkv.healing.leader_placement import FULL
 
 FULL_DISK: Final = 0.6
 """The fraction of disk in use at which a node counts as full. Migration itself needs space."""
-EASED: Final = 0.1
+HYSTERESIS: Final = 0.1
 """Hysteresis: how far below the thresholds a node must fall to stop counting as full."""
-RELIEF: Final = 0.15
+MIN_IMPROVEMENT: Final = 0.15
 """The minimum fraction by which new shared groups must reduce the fullest node's share."""
 SHARED_MAX: Final = 8
 """The maximum number of groups created at once across spares and existing nodes."""
@@ -83,14 +83,14 @@ def next_groups(
             break
         free = {node: place for node, place in free.items() if node not in home}
         sets.append((home, []))
-    wishes = []
+    specs = []
     for nodes, gids in sets:
         if len(nodes) < copies:
             continue
         missing = range(first_gid, first_gid + max(0, each - len(gids)))
         first_gid = missing.stop
-        wishes += [GroupSpec(gid, nodes) for gid in (*gids, *missing)]
-    return tuple(wishes)
+        specs += [GroupSpec(gid, nodes) for gid in (*gids, *missing)]
+    return tuple(specs)
 
 
 class NodeUsage(NamedTuple):
@@ -104,12 +104,12 @@ def is_crowded(spare: NodeUsage, others: Iterable[NodeUsage], *, before: bool) -
     """Return whether another node is full and the emptiest spare is clearly less full.
 
     Args:
-        before: The previous result. If True, the thresholds are lowered by `EASED`.
+        before: The previous result. If True, the thresholds are lowered by `HYSTERESIS`.
     """
-    eased = EASED if before else 0.0
+    margin = HYSTERESIS if before else 0.0
     return any(
-        (one.disk >= FULL_DISK - eased and spare.disk < one.disk - EASED)
-        or (one.loop >= FULL - eased and spare.loop < one.loop - EASED)
+        (one.disk >= FULL_DISK - margin and spare.disk < one.disk - HYSTERESIS)
+        or (one.loop >= FULL - margin and spare.loop < one.loop - HYSTERESIS)
         for one in others
     )
 
@@ -144,7 +144,7 @@ def shared_groups(
         for group in begun
         if set(group.nodes) & set(spares) and set(group.nodes) <= set(places)
     ]
-    wishes: list[GroupSpec] = []
+    specs: list[GroupSpec] = []
     for total in range(len(groups) + 1, min(most, len(groups) + SHARED_MAX) + 1):
         if left:
             gid, there = left[0].gid, list(left.pop(0).nodes)
@@ -161,7 +161,7 @@ def shared_groups(
             )
         for node in there:
             count[node] += 1
-        wishes.append(GroupSpec(gid, tuple(there)))
-        if not left and max(count.values()) / total <= fullest * (1 - RELIEF):
-            return tuple(wishes)
+        specs.append(GroupSpec(gid, tuple(there)))
+        if not left and max(count.values()) / total <= fullest * (1 - MIN_IMPROVEMENT):
+            return tuple(specs)
     return ()

@@ -141,8 +141,8 @@ class Healer:
         self._plan = Plan(None, ())
         self._done: deque[str] = deque(maxlen=DONE_MAX)
         self._task: asyncio.Task[None] | None = None
-        self._told_at = float("-inf")  # when this node last sent or received a report
-        self._told = SilentNodes(())
+        self._reported_at = float("-inf")  # when this node last sent or received a report
+        self._reported = SilentNodes(())
         """The last report received, kept until this node starts polling."""
         serve_heartbeats(transport, host, own, moving)
         transport.serve(HEALTH, rpc_handler(Nothing, self._report))
@@ -178,10 +178,10 @@ class Healer:
         watch = self._watch
         if watch is None or now - watch.looked_at > LATE_SECONDS:
             watch = self._watch = ClusterObserver(now)
-            if now - self._told_at <= INHERIT_SECONDS:
-                for silent in self._told.nodes:
+            if now - self._reported_at <= INHERIT_SECONDS:
+                for silent in self._reported.nodes:
                     watch.silent_since[silent.node] = now - silent.silent_ms / 1000
-            self._told, self._told_at = SilentNodes(()), float("-inf")
+            self._reported, self._reported_at = SilentNodes(()), float("-inf")
         names = [str(node) for node in nodes]
         answers = await asyncio.gather(
             *(self._ask(str(node), addresses.client) for node, addresses in nodes.items())
@@ -207,13 +207,15 @@ class Healer:
                 # The node may have died before it could register.
                 beats.setdefault(member.node, None)
         known = {int(gid): bytes(record.uuid) for gid, record in directory.groups.items()}
-        wishes = desired_replication(directory)
-        wished = {gid: wishes.of(gid) for gid in (CONTROLLER, *view.config.groups)}
-        growth = _growth(view, wishes.every) if auto_grow_enabled(directory) else None
+        factors = desired_replication(directory)
+        replication_factor = {gid: factors.of(gid) for gid in (CONTROLLER, *view.config.groups)}
+        growth = _growth(view, factors.every) if auto_grow_enabled(directory) else None
         emptied = [name for name, found in full.items() if not (found.new or found.beat.replicas)]
         inferred = migrating(directory, emptied)
         states = states_in(directory) | inferred
-        self._seen = watch.view(beats, full, known, wished, growth, states, self._policy, now)
+        self._seen = watch.view(
+            beats, full, known, replication_factor, growth, states, self._policy, now
+        )
         await self._tell({str(node): found.client for node, found in nodes.items()}, beats, now)
         plan = self._plan = planner.plan(self._seen, self._policy)
         if now - watch.began >= RECORD_AFTER_SECONDS:
@@ -242,7 +244,7 @@ class Healer:
             watch.transferred_at = now
             watch.handed_on |= dict.fromkeys(gids_of(step), step.to)
         if isinstance(step, AbortChange) and step.blamed:
-            watch.shunned_at[step.blamed] = now
+            watch.avoided_at[step.blamed] = now
         clients = {str(node): addresses.client for node, addresses in nodes.items()}
         try:
             await execute_step(
@@ -307,22 +309,22 @@ class Healer:
             for node in self._seen.nodes
             if node.silent_seconds >= self._policy.suspect_seconds
         ]
-        if not silent or now - self._told_at < TELL_SECONDS:
+        if not silent or now - self._reported_at < TELL_SECONDS:
             return
-        self._told_at = now
+        self._reported_at = now
         there = [node for node, beat in beats.items() if beat is not None and node in clients]
-        told = SilentNodes(tuple(silent))
+        report = SilentNodes(tuple(silent))
         await asyncio.gather(
             *[
-                ask(self._transport, clients[node], SILENT, Nothing, told, seconds=BEAT_SECONDS)
+                ask(self._transport, clients[node], SILENT, Nothing, report, seconds=BEAT_SECONDS)
                 for node in there
                 if node != self._host.node
             ]
         )
 
-    async def _hear(self, told: SilentNodes) -> Nothing:
+    async def _hear(self, report: SilentNodes) -> Nothing:
         if not self.leads:
-            self._told, self._told_at = told, asyncio.get_running_loop().time()
+            self._reported, self._reported_at = report, asyncio.get_running_loop().time()
         return Nothing()
 
     async def _ask(self, node: str, client: str) -> Beat | FullBeat | None:
@@ -336,7 +338,7 @@ class Healer:
             if is_mismatch(error) or error.code != "UNAVAILABLE":
                 return None
             # The node is starting.
-            return Beat(node, 0, running=0, roomy=1, quick=1, replicas=(), led=())
+            return Beat(node, 0, running=0, has_disk_space=1, quick=1, replicas=(), led=())
         except (RpcError, BadAdmin):
             return None
         name = found.beat.node if isinstance(found, FullBeat) else found.node
@@ -386,7 +388,7 @@ class Healer:
                     node.node,
                     planner.health(node, seen, policy).value,
                     int(node.silent_seconds * 1000),
-                    int(node.roomy),
+                    int(node.has_disk_space),
                     int(node.quick),
                     led[node.node],
                     sum(

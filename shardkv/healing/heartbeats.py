@@ -48,9 +48,9 @@ class LocalNodeState(NamedTuple):
 
     boot: int
     running: bool = True
-    roomy: bool = True
+    has_disk_space: bool = True
     work: Work = Work(0, 0, "", ())
-    rested: bool = True
+    backoff_over: bool = True
     new: bool = False  # The node has never held a replica.
     location: str = ""
     filled: float = 0.0  # the fraction of the disk in use
@@ -92,8 +92,8 @@ def make_heartbeat(host: Host, own: LocalNodeState, moving: Callable[[int], bool
     return Beat(
         str(host.node),
         own.boot,
-        (1 if own.rested else 2) if own.running else 0,
-        int(own.roomy),
+        (1 if own.backoff_over else 2) if own.running else 0,
+        int(own.has_disk_space),
         int(now - slow_at > SLOW_DISK_SECONDS),
         tuple((replica.gid, replica.id) for replica in replicas),
         tuple(_led(replica, moving(replica.gid), now) for replica in replicas if replica.leads),

@@ -18,11 +18,11 @@ factor of 2.5 for gets, and slightly for puts. Placement therefore depends on lo
   only to a node whose event loop stays at most half busy.
 
 Under any constant load, these rules terminate. Let P be the sum over all nodes of the squared load
-in excess of `CALM`. Relief happens only if both nodes end up at least `GAIN` less busy than the
-saturated node was, which lowers P. Consolidation and spreading leave the receiving node at or below
-`CALM`, so they never raise P. Between two steps that lower P, consolidation reduces the number of
-groups that are not at their home, and spreading, which moves only whole copysets, reduces the sum
-of the squared copyset counts by at least 2.
+in excess of `TARGET_UTILIZATION`. Relief happens only if both nodes end up at least `GAIN` less
+busy than the saturated node was, which lowers P. Consolidation and spreading leave the receiving
+node at or below `TARGET_UTILIZATION`, so they never raise P. Between two steps that lower P,
+consolidation reduces the number of groups that are not at their home, and spreading, which moves
+only whole copysets, reduces the sum of the squared copyset counts by at least 2.
 
 Nodes on one machine share its CPU cores. If a saturated event loop is also waiting for a core,
 another node on that machine would be no faster.
@@ -36,7 +36,7 @@ from shardctrler.types import CONTROLLER
 
 FULL: Final = 0.75
 """The utilization at which an event loop counts as nearly saturated."""
-CALM: Final = 0.5
+TARGET_UTILIZATION: Final = 0.5
 """The combined utilization up to which one event loop handles all the work of a copyset's nodes."""
 GAIN: Final = 0.1
 """The minimum by which both nodes must end up less busy than the saturated node was."""
@@ -60,7 +60,7 @@ class LedGroup(NamedTuple):
     leader: str
     nodes: frozenset[str]  # the nodes of its voters
     # the replica ID of each node that could take over now; empty if the leader must stay
-    heirs: Mapping[str, int]
+    successors: Mapping[str, int]
     work: float = 0.0  # the fraction of the leader's time spent on this group
 
 
@@ -84,9 +84,9 @@ def next_leader_transfers(
     for group in groups:
         copysets.setdefault(group.nodes, []).append(group)
     known = [copyset for copyset in copysets.values() if _busy(copyset[0].nodes, loops) is not None]
-    relief = _relief(groups, loops)
-    if relief is not None:
-        return relief
+    transfer = _relieving_transfer(groups, loops)
+    if transfer is not None:
+        return transfer
     for copyset in known:
         if (gathering := _gathering(copyset, loops)) is not None:
             return gathering
@@ -105,14 +105,16 @@ def _busy(nodes: frozenset[str], loops: Mapping[str, LoopLoad]) -> float | None:
     return total
 
 
-def _relief(groups: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> LeaderTransfers | None:
+def _relieving_transfer(
+    groups: Sequence[LedGroup], loops: Mapping[str, LoopLoad]
+) -> LeaderTransfers | None:
     """Return the transfer that relieves a saturated node the most."""
     best: tuple[float, LeaderTransfers] | None = None
     for group in groups:
         loop = loops.get(group.leader)
         if loop is None or loop.busy is None or loop.busy < FULL or not group.work:
             continue
-        for node in sorted(group.heirs):
+        for node in sorted(group.successors):
             other = loops[node]
             if other.busy is None or (_share_cores(loop, other) and loop.waited >= CROWDED):
                 continue
@@ -138,7 +140,7 @@ def _gathering(
     The controller group moves last, because the active healer moves with it.
     """
     busy = _busy(copyset[0].nodes, loops)
-    if busy is None or busy > CALM:
+    if busy is None or busy > TARGET_UTILIZATION:
         return None
     leads = Counter(group.leader for group in copyset if _is_fit(group.leader, loops))
     if not leads:
@@ -148,7 +150,7 @@ def _gathering(
         work[group.leader] += round(1000 * group.work)
         stores[group.leader] += group.gid != CONTROLLER
     home = min(leads, key=lambda node: (-leads[node], -work[node], -stores[node], node))
-    away = [group for group in copyset if group.leader != home and home in group.heirs]
+    away = [group for group in copyset if group.leader != home and home in group.successors]
     if not away:
         return None
     first = tuple([group for group in away if group.gid != CONTROLLER]) or tuple(away)
@@ -172,7 +174,7 @@ def _spreading(
     count = Counter(home for _, home in homes)
     best: tuple[int, LeaderTransfers] | None = None
     for copyset, home in sorted(homes, key=lambda each: any(g.gid == CONTROLLER for g in each[0])):
-        for node in _takers(copyset, loops):
+        for node in _candidates(copyset, loops):
             gap = count[home] - count[node]
             if gap >= 2 and (best is None or gap > best[0]):
                 reason = f"{home} leads the groups of {count[home]} node sets, and {node} only "
@@ -180,14 +182,14 @@ def _spreading(
     return None if best is None else best[1]
 
 
-def _takers(copyset: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> Iterator[str]:
-    """Yield the nodes that could lead all of a copyset's groups without exceeding `CALM`."""
+def _candidates(copyset: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> Iterator[str]:
+    """Yield the nodes that could lead a whole copyset's groups within `TARGET_UTILIZATION`."""
     work = sum(group.work for group in copyset)
-    for node in sorted(copyset[0].heirs):
+    for node in sorted(copyset[0].successors):
         busy = loops[node].busy
         if (
             busy is not None
-            and busy + work <= CALM
-            and all(node in group.heirs for group in copyset)
+            and busy + work <= TARGET_UTILIZATION
+            and all(node in group.successors for group in copyset)
         ):
             yield node

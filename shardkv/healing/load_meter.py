@@ -28,7 +28,7 @@ class ThreadTimes(NamedTuple):
 class _Sample(NamedTuple):
     at: float
     spent: ThreadTimes
-    asked: Mapping[int, int]  # operations by group
+    operations: Mapping[int, int]  # operations by group
 
 
 class LoadMeter:
@@ -36,14 +36,17 @@ class LoadMeter:
 
     Args:
         spent: Returns the times of the event loop's thread.
-        asked: Returns the cumulative operation count of each local group.
+        operations: Returns the cumulative operation count of each local group.
         machine: The ID of this machine.
     """
 
     def __init__(
-        self, spent: Callable[[], ThreadTimes], asked: Callable[[], Mapping[int, int]], machine: str
+        self,
+        spent: Callable[[], ThreadTimes],
+        operations: Callable[[], Mapping[int, int]],
+        machine: str,
     ) -> None:
-        self._spent, self._asked, self._machine = spent, asked, machine
+        self._spent, self._operations, self._machine = spent, operations, machine
         self._samples: deque[_Sample] = deque()
 
     def now(self, now: float) -> Work:
@@ -52,7 +55,7 @@ class LoadMeter:
         Args:
             now: The current time in seconds.
         """
-        samples, sample = self._samples, _Sample(now, self._spent(), self._asked())
+        samples, sample = self._samples, _Sample(now, self._spent(), self._operations())
         if samples and samples[-1].at < now - WINDOW_SECONDS:
             samples.clear()  # All samples are older than the window.
         while len(samples) > 1 and samples[1].at <= now - WINDOW_SECONDS:
@@ -64,17 +67,18 @@ class LoadMeter:
             return Work(0, 0, self._machine, ())
         waited = max(0.0, sample.spent.waiting - first.spent.waiting) / seconds
         busy = max(0.0, sample.spent.computing - first.spent.computing) / seconds + waited
-        asked = {
-            gid: max(0, count - first.asked.get(gid, 0)) for gid, count in sample.asked.items()
+        operations = {
+            gid: max(0, count - first.operations.get(gid, 0))
+            for gid, count in sample.operations.items()
         }
-        total = sum(asked.values())
+        total = sum(operations.values())
         return Work(
             _thousandths(busy),
             _thousandths(waited),
             self._machine,
             tuple(
                 GroupWork(gid, _thousandths(busy * count / total))
-                for gid, count in asked.items()
+                for gid, count in operations.items()
                 if count
             ),
         )

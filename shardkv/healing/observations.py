@@ -20,7 +20,7 @@ BEAT_SECONDS: Final = 0.8
 """The heartbeat timeout, after which a node counts as unresponsive in this poll."""
 HEARD_SECONDS: Final = 2.0
 """A replica is in contact with its leader if it has responded within this time."""
-SHUN_SECONDS: Final = 60.0
+AVOID_SECONDS: Final = 60.0
 """How long a node is not chosen as a target after creating a replica on it failed."""
 REST_SECONDS: Final = 5.0
 """The backoff for a group after a step failed, so that it does not block other groups."""
@@ -57,7 +57,7 @@ class ClusterObserver:
         self.newcomers: tuple[tuple[str, ...], float] = ((), now)  # the empty nodes, and since when
         # since when there have been both spares and a full node
         self.crowded_since: float | None = None
-        self.shunned_at: dict[str, float] = {}  # when creating a replica last failed on each node
+        self.avoided_at: dict[str, float] = {}  # when creating a replica last failed on each node
         self.failed_at: dict[int, float] = {}  # when a step last failed for each group
         self.transferred_at = float("-inf")
         self.handed_on: dict[int, str] = {}  # the healer's last transfer target for each group
@@ -74,7 +74,7 @@ class ClusterObserver:
         beats: Mapping[str, Beat | None],
         full: Mapping[str, FullBeat],
         known: Mapping[int, bytes],
-        wished: Mapping[GroupId, int],
+        replication_factor: Mapping[GroupId, int],
         growth: GrowthView | None,
         states: Mapping[str, NodeState],
         policy: HealPolicy,
@@ -85,7 +85,7 @@ class ClusterObserver:
         Args:
             full: The extended heartbeats of the nodes whose version sends them.
             known: The UUID of each group in the controller's directory.
-            wished: The replication factor of each joined group.
+            replication_factor: The replication factor of each joined group.
             growth: The parameters for new groups, or None if automatic scale-out is disabled.
             states: The placement state of each registered node.
         """
@@ -121,7 +121,7 @@ class ClusterObserver:
         }
         groups = tuple(
             self._group(*leaders[gid], held, now)._replace(
-                wished=wished.get(GroupId(gid), 0),
+                replication_factor=replication_factor.get(GroupId(gid), 0),
                 work=shares.get((leaders[gid][0], gid), 0.0),
                 left=self._left(
                     leaders[gid][1], active & held.keys(), now - policy.by_hand_seconds, now
@@ -177,11 +177,11 @@ class ClusterObserver:
             node,
             0.0,
             found.replicas,
-            roomy=bool(found.roomy),
+            has_disk_space=bool(found.has_disk_space),
             quick=bool(found.quick),
             running=bool(found.running),
-            rested=found.running != 2,
-            shunned=now - self.shunned_at.get(node, float("-inf")) < SHUN_SECONDS,
+            backoff_over=found.running != 2,
+            avoided=now - self.avoided_at.get(node, float("-inf")) < AVOID_SECONDS,
         )
         if full is None:
             return seen
@@ -232,7 +232,7 @@ class ClusterObserver:
             silent=tuple((follower.node, follower.silent_ms / 1000) for follower in led.followers),
             ours=(ours := self._begun_here(led, newcomers)),
             spreads=bool(ours) and self.ours[led.gid].spreads,
-            resting=now - self.failed_at.get(led.gid, float("-inf")) < REST_SECONDS,
+            in_backoff=now - self.failed_at.get(led.gid, float("-inf")) < REST_SECONDS,
             orphan_seconds=now - self._orphaned_since(led.gid, orphans, now),
             wiped=wiped,
             wiped_seconds=now - self._wiped_since(led.gid, wiped, now),

@@ -144,11 +144,11 @@ class NodeView(NamedTuple):
     node: str
     silent_seconds: float  # continuous time without a response; 0 if the node responded
     replicas: tuple[tuple[int, int], ...] = ()  # the (group ID, replica ID) pairs it reports
-    roomy: bool = True  # free disk space is above the watermark
+    has_disk_space: bool = True  # free disk space is above the watermark
     quick: bool = True  # its disk has not stalled a group recently
     running: bool = True  # False while it is starting or stopping
-    rested: bool = True  # False during the backoff after a restart
-    shunned: bool = False  # creating a replica on it failed recently
+    backoff_over: bool = True  # False during the backoff after a restart
+    avoided: bool = False  # creating a replica on it failed recently
     busy: float | None = None  # event loop utilization; None if not reported
     waited: float = 0.0  # the part of `busy` spent waiting for a CPU core
     machine: str = ""  # the machine ID; "" if unknown
@@ -176,11 +176,11 @@ class GroupView(NamedTuple):
     heard: tuple[str, ...] = ()  # nodes whose replica responded to the leader recently
     silent: tuple[tuple[str, float], ...] = ()  # (node, seconds since its last response)
     ours: tuple[int, ...] = ()  # learners added by this healer
-    resting: bool = False  # a step for this group failed recently
+    in_backoff: bool = False  # a step for this group failed recently
     orphan_seconds: float = 0.0  # how long a learner has been seen without its replica
     wiped: tuple[int, ...] = ()  # voters whose node is running but does not hold them
     wiped_seconds: float = 0.0  # how long `wiped` has been unchanged
-    wished: int = 0  # the replication factor; 0 if none is set or the group has not joined
+    replication_factor: int = 0  # 0 if none is set or the group has not joined
     work: float = 0.0  # the fraction of the leader's time spent on this group
     placed_seconds: float = float("inf")  # time since a transfer not made by the healer
     # the change in progress moves a live voter instead of replacing a dead one
@@ -243,7 +243,7 @@ class AddVoters(NamedTuple):
     gid: int
     leader: str
     to: tuple[str, ...]
-    wished: int  # the replication factor
+    replication_factor: int  # the replication factor
 
 
 class AbortChange(NamedTuple):
@@ -378,10 +378,10 @@ def describe(step: HealingStep) -> str:
     match step:
         case ReplaceReplica(gid, _, dead, _, to):
             return f"replace {name_of(gid)}'s replica on {dead} with a new one on {to}"
-        case AddVoters(gid, _, to, wished):
+        case AddVoters(gid, _, to, replication_factor):
             return (
                 f"add a replica of {name_of(gid)} on {' and '.join(to)}: the replication "
-                f"factor is {wished}"
+                f"factor is {replication_factor}"
             )
         case AbortChange(gid, _, replicas, reason, _):
             numbers = ", ".join(map(str, replicas))
@@ -410,8 +410,10 @@ class _Planner:
         # node names as whole words anywhere in a line.
         self._why: list[str] = []
         # Computed once per poll. Doing it per group would cost O(groups x nodes) every second.
-        self._living = [node.node for node in view.nodes if node.running and self._alive(node.node)]
-        self._active = [node for node in self._living if self._is_active(node)]
+        self._live_nodes = [
+            node.node for node in view.nodes if node.running and self._alive(node.node)
+        ]
+        self._active = [node for node in self._live_nodes if self._is_active(node)]
         self._best: dict[int, list[Place]] = {}
         self._held = dict.fromkeys(self._nodes, 0)
         """The number of groups that have a member on each node."""
@@ -428,7 +430,7 @@ class _Planner:
             self._report_weak(group)
             self._report_colocated(group)
         groups = list(self._groups())
-        wishes: list[HealingStep | None] = [
+        candidates: list[HealingStep | None] = [
             *[self._undo(group) for group in groups],
             *[self._replace(group) for group in groups],
             *[self._add(group) for group in groups],
@@ -436,9 +438,9 @@ class _Planner:
             *[self._drain(group) for group in groups],
             self._spread(),
             self._found(),
-            self._patiently(self.settling(ready=True)),
+            self._when_stable(self.settling(ready=True)),
         ]
-        step = next((wish for wish in wishes if wish is not None), None)
+        step = next((candidate for candidate in candidates if candidate is not None), None)
         if not self._policy.heal:
             would = (
                 f"otherwise it would {describe(step)}"
@@ -455,7 +457,7 @@ class _Planner:
         A group in backoff is skipped so that it does not block the rest.
         """
         for group in self._view.groups:
-            if group.leader and not group.resting:
+            if group.leader and not group.in_backoff:
                 yield group
 
     def _alive(self, node: str) -> bool:
@@ -519,11 +521,13 @@ class _Planner:
             )
         elif not group.changing:
             voters = {member.node for member in group.voters}
-            if len(voters) >= (group.wished or COPIES):
+            if len(voters) >= (group.replication_factor or COPIES):
                 return
-            if group.wished:
+            if group.replication_factor:
                 places = len(voters.union(self._free(group)))
-                lack = under_replication_warning(group.gid, len(voters), group.wished, places)
+                lack = under_replication_warning(
+                    group.gid, len(voters), group.replication_factor, places
+                )
                 self._why.append(lack.partition(": `")[0])  # Drop the advice to run `ctl plan`.
             elif risk := too_few_voters_warning(len(voters), len(voters.union(self._active))):
                 more = self._least_loaded(group) or "NODE"
@@ -556,7 +560,9 @@ class _Planner:
     def _farthest(self, count: int) -> list[Place]:
         """Return the best-spread placement of `count` replicas on the usable nodes."""
         if count not in self._best:
-            usable = [node for node in self._living if self._held[node] or self._is_active(node)]
+            usable = [
+                node for node in self._live_nodes if self._held[node] or self._is_active(node)
+            ]
             where = {node: place for node in usable if (place := self._place(node))}
             self._best[count] = [where[node] for node in pick_spread_nodes(where, count)]
         return self._best[count]
@@ -580,13 +586,13 @@ class _Planner:
         ]
         reason = blamed = ""
         for member in newcomers:
-            patience = self._policy.dead_after if ours else self._policy.grace_seconds
+            wait_seconds = self._policy.dead_after if ours else self._policy.grace_seconds
             state = self._state(member.node)
             if state.must_be_empty or (state.refuses_replicas and self._is_orphan(group, member)):
                 reason = f"{member.node} is {state.label}"
             elif self._dead(member.node) if ours else self._is_gone(member.node):
                 reason, blamed = f"{member.node} is dead", member.node
-            elif dict(group.silent).get(member.node, 0.0) >= patience:
+            elif dict(group.silent).get(member.node, 0.0) >= wait_seconds:
                 # The node responds to the healer but not to the group's leader, which suggests a
                 # wrong port or a firewall.
                 reason = (
@@ -595,8 +601,13 @@ class _Planner:
                 blamed = member.node
             elif self._is_orphan(group, member):
                 reason, blamed = f"the replica was never created on {member.node}", member.node
-        lives = not group.spreads and bool(leaving) and all(map(self._is_back, leaving))
-        if not reason and ours and lives and not any(self._state(n).must_be_empty for n in leaving):
+        came_back = not group.spreads and bool(leaving) and all(map(self._is_back, leaving))
+        if (
+            not reason
+            and ours
+            and came_back
+            and not any(self._state(n).must_be_empty for n in leaving)
+        ):
             reason = named(leaving, "is back", "are back")
         if not reason:
             return None
@@ -654,7 +665,7 @@ class _Planner:
     def _remedy(self, group: GroupView) -> str:
         """Return advice on how an operator can provide a target for a replica of the group."""
         members = {member.node for member in group.members}
-        for node in self._living:
+        for node in self._live_nodes:
             if node not in members and not self._is_active(node):
                 state = self._state(node).label
                 return (
@@ -665,8 +676,8 @@ class _Planner:
 
     def _is_busy(self, name: str) -> bool:
         """Return whether the limit on concurrent repairs has been reached."""
-        mended = sum(bool(other.ours and other.promote) for other in self._view.groups)
-        if mended < self._policy.changes_max:
+        repairs = sum(bool(other.ours and other.promote) for other in self._view.groups)
+        if repairs < self._policy.changes_max:
             return False
         self._why.append(
             f"{name} is waiting: {self._policy.changes_max} groups are already being repaired"
@@ -676,21 +687,23 @@ class _Planner:
     def _add(self, group: GroupView) -> AddVoters | None:
         """Return a step that adds voters to a group that is below its replication factor."""
         voters = group.voters
-        if group.changing or len(voters) >= group.wished:
+        if group.changing or len(voters) >= group.replication_factor:
             return None
         if group.led_seconds < self._policy.led_seconds:
             return None
         if not all(self._alive(member.node) for member in voters) or group.wiped:
             return None  # Wait until the voter returns or is replaced, then count again.
         chosen: list[str] = []
-        while len(voters) + len(chosen) < group.wished and (free := self._free(group, "", chosen)):
+        while len(voters) + len(chosen) < group.replication_factor and (
+            free := self._free(group, "", chosen)
+        ):
             chosen.append(free[0])
         count = len(voters) + len(chosen)
-        if count < group.wished and count % 2 == 0:
+        if count < group.replication_factor and count % 2 == 0:
             chosen = chosen[:-1]
         if not chosen or self._is_busy(name_of(group.gid)):
             return None
-        return AddVoters(group.gid, group.leader, tuple(chosen), group.wished)
+        return AddVoters(group.gid, group.leader, tuple(chosen), group.replication_factor)
 
     def _is_lost(self, group: GroupView, member: MemberStatus) -> bool:
         """Return whether a voter has lost its data or its node's grace period has expired."""
@@ -706,8 +719,8 @@ class _Planner:
             and lost.replica in group.wiped
             and not node.state.refuses_replicas
             and node.running
-            and node.roomy
-            and not node.shunned
+            and node.has_disk_space
+            and not node.avoided
             and group.gid not in dict(node.replicas)
         ):
             return lost.node
@@ -731,10 +744,10 @@ class _Planner:
         taken = [*[member.node for member in group.members], *coming]
         free = [
             node
-            for node in self._living
+            for node in self._live_nodes
             if node not in taken
-            and (seen := self._nodes[node]).roomy
-            and not seen.shunned
+            and (seen := self._nodes[node]).has_disk_space
+            and not seen.avoided
             and not seen.state.refuses_replicas
             and group.gid not in dict(seen.replicas)
         ]
@@ -832,9 +845,9 @@ class _Planner:
                 and self._alive(member.node)
                 and member.node in group.heard
                 and node.running
-                and node.roomy
+                and node.has_disk_space
                 and node.quick
-                and (node.rested or not need_rest)
+                and (node.backoff_over or not need_rest)
                 and lags.get(member.node, self._policy.lag_entries_max + 1)
                 <= self._policy.lag_entries_max
             ):
@@ -843,13 +856,13 @@ class _Planner:
     def _move_off_full_disk(self, group: GroupView) -> LeaderTransfer | None:
         """Return a transfer away from a leader that rejects writes because its disk is full."""
         node = self._nodes.get(group.leader)
-        if node is None or node.roomy or group.changing:
+        if node is None or node.has_disk_space or group.changing:
             return None
         to = min(
             self._successors(group, need_rest=False),
             key=lambda m: (
                 not self._is_active(m.node),
-                not self._nodes[m.node].rested,
+                not self._nodes[m.node].backoff_over,
                 self._led[m.node],
             ),
             default=None,
@@ -875,7 +888,10 @@ class _Planner:
                 node.busy,
                 node.waited,
                 node.machine,
-                fit=node.running and node.roomy and node.quick and self._is_active(node.node),
+                fit=node.running
+                and node.has_disk_space
+                and node.quick
+                and self._is_active(node.node),
             )
             for node in self._view.nodes
             if self._alive(node.node)
@@ -886,7 +902,9 @@ class _Planner:
         if found is None:
             return None
         transfers = tuple(
-            LeaderTransfer(group.gid, group.leader, found.to, group.heirs[found.to], found.reason)
+            LeaderTransfer(
+                group.gid, group.leader, found.to, group.successors[found.to], found.reason
+            )
             for group in found.groups
         )
         return (
@@ -903,16 +921,18 @@ class _Planner:
             or any(one.placed_seconds < self._policy.by_hand_seconds for one in placed)
             or (ready and (group.moving or group.led_seconds < self._policy.led_seconds))
         )
-        heirs = [heir for heir in self._successors(group) if self._is_active(heir.node)]
+        successors = [
+            successor for successor in self._successors(group) if self._is_active(successor.node)
+        ]
         return LedGroup(
             group.gid,
             group.leader,
             frozenset([member.node for member in group.voters]),
-            {} if stays else {heir.node: heir.replica for heir in heirs},
+            {} if stays else {successor.node: successor.replica for successor in successors},
             group.work,
         )
 
-    def _patiently(
+    def _when_stable(
         self, step: LeaderTransfer | GatherLeaders | None
     ) -> LeaderTransfer | GatherLeaders | None:
         """Return the step if it has been stable long enough and the transfer pause has elapsed."""
@@ -930,20 +950,20 @@ class _Planner:
 
     # Failure domains
 
-    def farther(self, *, unasked: bool = True) -> MoveReplica | None:
+    def farther(self, *, avoid_vacated: bool = True) -> MoveReplica | None:
         """Return the first move that spreads a group's replicas more widely.
 
         Args:
-            unasked: Exclude the nodes that a replica of the group was recently moved off.
+            avoid_vacated: Exclude the nodes that a replica of the group was recently moved off.
         """
-        if any(group.changing or group.moving or group.resting for group in self._view.groups):
+        if any(group.changing or group.moving or group.in_backoff for group in self._view.groups):
             return None
-        places = {node: self._place(node) for node in self._living}
+        places = {node: self._place(node) for node in self._live_nodes}
         if len(dict.fromkeys(places.values())) <= 1:
             return None  # There is only one machine, or no node reports a place.
         silent = [node for node in places if not self._says_where(node)]
         if len(silent) not in (0, len(places)):  # A settings change or upgrade is rolling out.
-            if unasked:
+            if avoid_vacated:
                 self._why.append(
                     f"{named(silent, 'has', 'have')} no `location`, so replicas are not spread "
                     "across failure domains"
@@ -963,7 +983,7 @@ class _Planner:
                 rest = [place for node, place in there.items() if node != member.node]
                 before = added_closeness(there[member.node], rest)
                 for to in self._free(group, member.node):
-                    if not self._is_active(to) or (unasked and to in group.left):
+                    if not self._is_active(to) or (avoid_vacated and to in group.left):
                         continue
                     takes_it = self._held[to] <= self._held[member.node] or (
                         is_at_risk and self._nodes[to].filled < FULL_DISK
@@ -1012,7 +1032,7 @@ class _Planner:
 
     def _spread(self) -> MoveReplica | None:
         own = self.farther()
-        step = own or self.farther(unasked=False)
+        step = own or self.farther(avoid_vacated=False)
         if step is None:
             return None
         left = self._policy.close_seconds - self._view.close_seconds
@@ -1039,7 +1059,13 @@ class _Planner:
         # A node that just lost a replica is left alone for a while, like the target of a move back.
         holding = {node for group in self._view.groups for node in group.left}
         for group in self._view.groups:
-            if not group.leader or group.changing or group.moving or group.resting or group.wiped:
+            if (
+                not group.leader
+                or group.changing
+                or group.moving
+                or group.in_backoff
+                or group.wiped
+            ):
                 return ()
             if not all(self._is_back(member.node) for member in group.members):
                 return ()
@@ -1049,8 +1075,8 @@ class _Planner:
             node
             for node in sorted(self._active)
             if node not in holding
-            and (seen := self._nodes[node]).roomy
-            and not seen.shunned
+            and (seen := self._nodes[node]).has_disk_space
+            and not seen.avoided
             and begun.issuperset(dict(seen.replicas))
         )
 
@@ -1065,7 +1091,9 @@ class _Planner:
     def crowded(self, *, before: bool) -> bool:
         """Return whether there are spares while another node is full."""
         new = self.newcomers()
-        others = [self._fill(node) for node in self._living if self._held[node] and node not in new]
+        others = [
+            self._fill(node) for node in self._live_nodes if self._held[node] and node not in new
+        ]
         return bool(new) and is_crowded(min(map(self._fill, new)), others, before=before)
 
     def _fill(self, node: str) -> NodeUsage:
@@ -1085,9 +1113,9 @@ class _Planner:
             for node in self._active
             if self._held[node]
             and node not in spares
-            and (seen := self._nodes[node]).roomy
+            and (seen := self._nodes[node]).has_disk_space
             and seen.quick
-            and not seen.shunned
+            and not seen.avoided
         }
         groups = [
             [member.node for member in group.voters]
@@ -1119,34 +1147,34 @@ class _Planner:
         gids += [gid for node in self._view.nodes for gid, _ in node.replicas]
         begun, first = self._begun(growth), 1 + max([CONTROLLER, *gids, *growth.known])
         room = growth.shards // SHARDS_OF_GROUP - len(growth.taking_part)
-        best, wishes = self._farthest(growth.copies), tuple[GroupSpec, ...]()
+        best, specs = self._farthest(growth.copies), tuple[GroupSpec, ...]()
         for each in range(max(held.values(), default=1), 0, -1):
-            wishes = next_groups(
+            specs = next_groups(
                 places, begun, copies=growth.copies, each=each, first_gid=first, best=best
             )
-            if len(wishes) <= room:
+            if len(specs) <= room:
                 break
-        if room <= 0 and len(wishes) > room:
+        if room <= 0 and len(specs) > room:
             self._why.append(
                 f"{named(new, 'remains a spare', 'remain spares')}: {growth.shards} shards are "
                 "too few for more groups"
             )
             return None
-        wishes = wishes[:room]
+        specs = specs[:room]
         left = self._policy.new_seconds - self._view.new_seconds
-        if not wishes:
+        if not specs:
             if (full_for := self._view.crowded_seconds) is None:
                 self._report_unused(places, begun, growth.copies)
                 return None
-            wishes = self._share(growth, places, begun, first)
-            if not wishes:
+            specs = self._share(growth, places, begun, first)
+            if not specs:
                 self._why.append(
                     f"{named(new, 'remains a spare', 'remain spares')}: with so few new nodes, "
                     "additional groups would not relieve the fullest node"
                 )
                 return None
             left = max(left, self._policy.crowded_seconds - full_for)
-        step = CreateGroups(wishes, growth.number)
+        step = CreateGroups(specs, growth.number)
         if left > 0:
             self._why.append(f"in {left:.0f}{IT_WILL}{describe(step)}")
             return None

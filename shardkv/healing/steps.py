@@ -34,7 +34,7 @@ log = logging.getLogger("shardkv.healing")
 
 STEP_SECONDS: Final = 4.0
 """The timeout for one step, after which the healer plans again."""
-FOUNDING_SECONDS: Final = 10.0
+BOOTSTRAP_SECONDS: Final = 10.0
 """The timeout for creating groups. An interrupted creation is resumed by a later step."""
 
 
@@ -64,7 +64,7 @@ async def execute_step(
             transport,
             step.groups,
             expect=ConfigNumber(step.number),
-            deadline=now + FOUNDING_SECONDS,
+            deadline=now + BOOTSTRAP_SECONDS,
             progress=log.info,
         )
         return
@@ -81,7 +81,7 @@ async def execute_step(
     last = (
         BeginChange if isinstance(step, MoveReplica) else BeginChange | MoveLeader | RemoveLearners
     )
-    await operator.pursue(_once(_decide(step, avoid), last), deadline=now + STEP_SECONDS)
+    await operator.run_plan(_once(_decide(step, avoid), last), deadline=now + STEP_SECONDS)
 
 
 def _decide(

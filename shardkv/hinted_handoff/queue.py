@@ -90,7 +90,7 @@ class HintedWriteQueue:
         clerk: Reads keys of which this node has no replica. The queue closes it.
         routing: Maps a key to its shard.
         wall_ms: The wall clock, used only to report the age of the queue.
-        roomy: Returns whether the disk has free space for client writes.
+        has_disk_space: Returns whether the disk has free space for client writes.
 
     Attributes:
         is_stopping: Whether the node is shutting down, so that remote clients should use another
@@ -112,7 +112,7 @@ class HintedWriteQueue:
         routing: Routing,
         rng: Random,
         wall_ms: Callable[[], int],
-        roomy: Callable[[], bool] = lambda: True,
+        has_disk_space: Callable[[], bool] = lambda: True,
     ) -> None:
         self.node, self.prefixes = node, tuple(prefixes)
         self.is_stopping = False
@@ -121,7 +121,7 @@ class HintedWriteQueue:
         self._disk, self._deliveries, self._clerk = disk, deliveries, clerk
         self._replicas, self._routing, self._rng = replicas, routing, rng
         self._view = NodeView(replicas, clerk, deliveries.network, routing)
-        self._wall_ms, self._roomy = wall_ms, roomy
+        self._wall_ms, self._has_disk_space = wall_ms, has_disk_space
         self._loop = asyncio.get_running_loop()
         self._kept: dict[bytes, KeyHints] = {}
         self._shards: dict[ShardId, dict[bytes, None]] = {}  # the queued keys of each shard
@@ -132,7 +132,7 @@ class HintedWriteQueue:
         self._in_flight: dict[bytes, Delivery] = {}
         self._handing: dict[ShardId, asyncio.Task[None]] = {}
         self._silent: dict[ShardId, None] = {}  # shards whose groups are unresponsive
-        self._chores: list[asyncio.Task[None]] = []
+        self._background_tasks: list[asyncio.Task[None]] = []
         self._closed = False
 
     def open(self) -> None:
@@ -145,7 +145,7 @@ class HintedWriteQueue:
                 self._hold(key, held)
         self._warn()
         if self.prefixes:
-            self._chores = [
+            self._background_tasks = [
                 start_supervised_task(
                     self._replicas.stay_durable, "replicas are flushed less often"
                 ),
@@ -170,7 +170,7 @@ class HintedWriteQueue:
                 await asyncio.wait_for(self._no_turns.wait(), QUORUM_WAIT_SECONDS + LOOK_SECONDS)
         self._closed = True
         self._warn()
-        await cancel_and_wait(*self._chores, *self._handing.values())
+        await cancel_and_wait(*self._background_tasks, *self._handing.values())
         await self._deliveries.close()
         await self._clerk.close()
 
@@ -296,9 +296,9 @@ class HintedWriteQueue:
             raise Superseded
         handed_over.clear()
         held = writes.queued(held, hint)
-        told = await self._keep(key, held)
+        reply = await self._keep(key, held)
         if held.newest.stamp != hint.stamp:
-            told = told._replace(end=HintedStatus.FORKED)
+            reply = reply._replace(end=HintedStatus.FORKED)
         if key in self._in_flight and self._may_answer(key):
             try:
                 async with asyncio.timeout_at(until):
@@ -306,7 +306,7 @@ class HintedWriteQueue:
             except TimeoutError:
                 if key in self._kept:
                     self._silent[self._routing(key)] = None
-        return told
+        return reply
 
     async def _attempt(self, key: bytes, hint: Hint, base: Base | None, until: float) -> Delivery:
         """Send a write, and return when its group has responded or the deadline has passed."""
@@ -398,7 +398,7 @@ class HintedWriteQueue:
                 f"writes on {self.node} are at their limit "
                 f"({len(self._kept)} keys, {self._size} bytes)"
             )
-        if not self._roomy():
+        if not self._has_disk_space():
             raise Unavailable(
                 "this node cannot store the write: the key's group has no quorum, and the disk of "
                 f"{self.node} is full"

@@ -31,8 +31,8 @@ ANSWER_SECONDS: Final = 0.2
 class HintedHandoffService:
     """The handlers for the methods in `protocol/hinted_handoff.py`."""
 
-    def __init__(self, keeper: HintedWriteQueue) -> None:
-        self._keeper = keeper
+    def __init__(self, hint_queue: HintedWriteQueue) -> None:
+        self._hint_queue = hint_queue
 
     def serve(self, transport: Transport) -> None:
         for method in (KEEP, KEEP_2):
@@ -42,7 +42,7 @@ class HintedHandoffService:
     async def about(self, _: Nothing) -> HintQueueStatus:
         """Describe this node's hinted writes."""
         self._refuse_if_stopping()
-        return self._keeper.about()
+        return self._hint_queue.about()
 
     async def keep(self, body: bytes, method: str = KEEP) -> bytes:
         """Read or write one key."""
@@ -51,22 +51,22 @@ class HintedHandoffService:
             question = decode_question(body, method)
         except BadFrame as error:
             raise Refused(INVALID, str(error)) from None
-        told = await self._answer(question)
-        return encode_hinted_reply(told._replace(node=self._keeper.node), method)
+        reply = await self._answer(question)
+        return encode_hinted_reply(reply._replace(node=self._hint_queue.node), method)
 
     def _refuse_if_stopping(self) -> None:
         """Reject calls during shutdown.
 
         Clients of every version try another node when they receive UNAVAILABLE.
         """
-        if self._keeper.is_stopping:
-            raise Refused("UNAVAILABLE", f"{self._keeper.node} is shutting down")
+        if self._hint_queue.is_stopping:
+            raise Refused("UNAVAILABLE", f"{self._hint_queue.node} is shutting down")
 
     async def _answer(self, question: Question) -> HintedReply:
         act, key, value, wait_ms, own, stamp = question
         seconds = max(wait_ms / 1000 - ANSWER_SECONDS, wait_ms / 2000)
         try:
-            told = await self.ask(act, key, value, seconds, own, stamp)
+            reply = await self.ask(act, key, value, seconds, own, stamp)
         except InvalidArgument as error:
             raise Refused(INVALID, str(error)) from None
         except OutcomeUnknown as error:
@@ -74,7 +74,7 @@ class HintedHandoffService:
         except ShardKVError as error:
             self._refuse_if_stopping()  # the write was not applied, so another node may accept it
             return HintedReply(HintedStatus.REFUSED, why=str(error))
-        return told or HintedReply(HintedStatus.NOT_HERE)
+        return reply or HintedReply(HintedStatus.NOT_HERE)
 
     async def ask(
         self,
@@ -89,11 +89,11 @@ class HintedHandoffService:
 
         HTTP and typed gRPC requests call this directly.
         """
-        keeper = self._keeper
+        hint_queue = self._hint_queue
         if act is HintedOp.PEEK:
-            return keeper.peek(key, stamp)
-        if not keeper.covers(key):
+            return hint_queue.peek(key, stamp)
+        if not hint_queue.covers(key):
             return None
         if act is HintedOp.GET:
-            return await keeper.read(key, seconds, stamp)
-        return await keeper.write(key, value, seconds, own, stamp)
+            return await hint_queue.read(key, seconds, stamp)
+        return await hint_queue.write(key, value, seconds, own, stamp)

@@ -163,18 +163,18 @@ class NodeView:
         question = encode_question(Question(HintedOp.PEEK, key, None, 1, stamp=reader), KEEP_2)
         try:
             body = await self._network.transport.call(node, KEEP_2, question, timeout=PEEK_SECONDS)
-            told = decode_hinted_reply(body, KEEP_2)
+            reply = decode_hinted_reply(body, KEEP_2)
         except Refused as refusal:
             if refusal.code != "UNAVAILABLE":  # the node is neither starting nor stopping
                 older.add(node)
             return None
         except (RpcError, BadFrame):
             return None  # another member may respond
-        if told.end is HintedStatus.SUPERSEDED:  # the state is an earlier write of the reader
-            return KeyState(told.value, told.base, told.changed_at, Stamp(reader.writer, 0))
+        if reply.end is HintedStatus.SUPERSEDED:  # the state is an earlier write of the reader
+            return KeyState(reply.value, reply.base, reply.changed_at, Stamp(reader.writer, 0))
         return (
-            KeyState(told.value, told.base, told.changed_at)
-            if told.end is HintedStatus.DONE
+            KeyState(reply.value, reply.base, reply.changed_at)
+            if reply.end is HintedStatus.DONE
             else None
         )
 

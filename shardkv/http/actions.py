@@ -62,47 +62,47 @@ class ActionHandlers:
         self._node = node
         self._allowed = allowed
 
-    async def join(self, asked: RequestContext) -> Reply:
+    async def join(self, request: RequestContext) -> Reply:
         """Add groups to the configuration, bootstrapping new groups on their nodes."""
         fields = {"groups": _groups, "few_copies": json_flag, "expect": json_integer}
-        return await self._run_action(asked, "join", self._join, fields, "groups")
+        return await self._run_action(request, "join", self._join, fields, "groups")
 
-    async def leave(self, asked: RequestContext) -> Reply:
+    async def leave(self, request: RequestContext) -> Reply:
         """Remove groups from the configuration."""
         fields = {"gids": _gids, "expect": json_integer}
-        return await self._run_action(asked, "leave", self._leave, fields, "gids")
+        return await self._run_action(request, "leave", self._leave, fields, "gids")
 
-    async def move(self, asked: RequestContext) -> Reply:
+    async def move(self, request: RequestContext) -> Reply:
         """Assign a shard to a group."""
         fields = {"shard": json_integer, "gid": _gid, "expect": json_integer}
-        return await self._run_action(asked, "move", self._move, fields, "shard", "gid")
+        return await self._run_action(request, "move", self._move, fields, "shard", "gid")
 
-    async def transfer(self, asked: RequestContext) -> Reply:
+    async def transfer(self, request: RequestContext) -> Reply:
         """Transfer a group's leadership to a node."""
         fields = {"gid": json_integer, "node": json_text}
-        return await self._run_action(asked, "transfer", self._transfer, fields, "gid", "node")
+        return await self._run_action(request, "transfer", self._transfer, fields, "gid", "node")
 
-    async def compact(self, asked: RequestContext) -> Reply:
+    async def compact(self, request: RequestContext) -> Reply:
         """Free the disk space of deleted data on one node, or on all nodes."""
-        return await self._run_action(asked, "compact", self._compact, {"node": json_text})
+        return await self._run_action(request, "compact", self._compact, {"node": json_text})
 
     async def _run_action(
         self,
-        asked: RequestContext,
+        request: RequestContext,
         action: str,
         act: Callable[[RunningNode, Fields], Awaitable[Fields]],
         fields: Mapping[str, Callable[[object, str], Any]],
         *required: str,
     ) -> Reply:
-        query_of(asked.query)
-        check_action(asked.headers, asked.client, action, self._allowed)
-        expect_json(asked.headers)
-        given = json_of(await asked.body.read(ACTION_BODY_BYTES_MAX), fields)
+        query_of(request.query)
+        check_action(request.headers, request.client, action, self._allowed)
+        expect_json(request.headers)
+        given = json_of(await request.body.read(ACTION_BODY_BYTES_MAX), fields)
         missing = [name for name in required if name not in given]
         if missing:
             raise BadRequest(f"the JSON body is missing required fields: {', '.join(missing)}")
         node = self._node()
-        log.warning("operator action requested over HTTP: %s", action, extra={"by": asked.client})
+        log.warning("operator action requested over HTTP: %s", action, extra={"by": request.client})
         try:
             return json_reply(await act(node, given))
         except (ConfigError, UnknownNode, GroupIsElsewhere) as error:
@@ -184,7 +184,7 @@ def _gids(value: object, what: str) -> tuple[int, ...]:
 def _groups(value: object, what: str) -> tuple[GroupSpec, ...]:
     if type(value) is not dict or not 1 <= len(value) <= GROUPS_MAX:
         raise BadRequest(f'field \'{what}\' must be an object such as {{"3": ["n4", "n5", "n6"]}}')
-    wishes = []
+    specs = []
     for key, nodes in value.items():
         if not (key.isascii() and key.isdigit() and key[0] != "0" and len(key) <= 10):
             raise BadRequest(
@@ -194,7 +194,7 @@ def _groups(value: object, what: str) -> tuple[GroupSpec, ...]:
             raise BadRequest(
                 f"field '{what}': each group must have a list of 1 to {NODES_OF_GROUP_MAX} nodes"
             )
-        wishes.append(
+        specs.append(
             GroupSpec(_gid(int(key), what), tuple(json_text(node, what) for node in nodes))
         )
-    return tuple(wishes)
+    return tuple(specs)

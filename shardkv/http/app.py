@@ -236,10 +236,10 @@ class App:
             if route.takes is not None:
                 check_write(request.headers, route.takes, route.instead)
             client = request.connection.peer.address
-            asked = RequestContext(
+            context = RequestContext(
                 request.method, rest, request.query, request.headers, body, client, by
             )
-            reply = await (_audited(route, asked) if rule is _OPERATE else route.handler(asked))
+            reply = await (_audited(route, context) if rule is _OPERATE else route.handler(context))
             if isinstance(reply, StreamingReply):
                 return reply._replace(pieces=_authorized_chunks(reply, by))
             # The read may have waited a long time, so authorize again before revealing its result.
@@ -267,8 +267,8 @@ class App:
 
     def _check(self, request: Request) -> None:
         headers = request.headers
-        is_stranger = not request.connection.peer.is_certified
-        if is_stranger and request.path not in PROBES and self._visitors.is_open:
+        is_uncertified = not request.connection.peer.is_certified
+        if is_uncertified and request.path not in PROBES and self._visitors.is_open:
             raise Problem(
                 403,
                 "certificate-required",
@@ -289,14 +289,14 @@ class App:
                 check_known_page(headers)
 
 
-async def _audited(route: "Route", asked: RequestContext) -> Reply | StreamingReply:
+async def _audited(route: "Route", context: RequestContext) -> Reply | StreamingReply:
     """Run an operator action, and record in the audit log which user requested it.
 
     The node that applies the change audits the change itself, under this node's name.
     """
     outcome: str | None = "unknown"
     try:
-        reply = await route.handler(asked)
+        reply = await route.handler(context)
         outcome = OK
     except (Problem, ShardKVError, ShardCtrlerError) as error:
         problem = error if isinstance(error, Problem) else problem_of(error)
@@ -305,7 +305,7 @@ async def _audited(route: "Route", asked: RequestContext) -> Reply | StreamingRe
         raise
     finally:
         if outcome is not None:
-            asked.by.audit.done("change", asked.by.audit_event, outcome)
+            context.by.audit.done("change", context.by.audit_event, outcome)
     return reply
 
 

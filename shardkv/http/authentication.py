@@ -30,7 +30,7 @@ class RequestAuthenticator:
     def is_open(self) -> bool:
         """Whether the cluster runs without authentication, as far as this node knows."""
         try:
-            return self._logins.keeper.users.is_open
+            return self._logins.authenticator.users.is_open
         except Unavailable:
             return False
 
@@ -41,7 +41,7 @@ class RequestAuthenticator:
             path: The route's path for the audit log; it contains no key.
         """
         who, audit_event = partial(self._who, request), partial(_audit_event, request, path)
-        return Principal(self._logins.keeper, rule, who, audit_event)
+        return Principal(self._logins.authenticator, rule, who, audit_event)
 
     async def _who(self, request: Request) -> User:
         headers, peer = request.headers, request.connection.peer

@@ -154,7 +154,7 @@ def _health(name: str, report: HealthReport | None) -> dict[str, Any]:
     known = next((each for each in report.nodes if each.node == name), None) if report else None
     return {
         "health": known and known.health,
-        "roomy": None if known is None else bool(known.roomy),
+        "roomy": None if known is None else bool(known.has_disk_space),
         "quick": None if known is None else bool(known.quick),
     }
 
@@ -189,9 +189,9 @@ def _latencies(spans: list[tuple[NodeLoad, NodeLoad]]) -> dict[str, Any]:
     for name, kind in _HISTOGRAMS.items():
         pairs = [(getattr(old, kind), getattr(new, kind)) for old, new in spans]
         # A node that runs another version, or was still starting, may have different buckets.
-        alike = [(old, new) for old, new in pairs if len(old) == len(new) == BUCKETS]
-        before = tuple(sum(old[n] for old, _ in alike) for n in range(BUCKETS))
-        now = tuple(sum(new[n] for _, new in alike) for n in range(BUCKETS))
+        comparable = [(old, new) for old, new in pairs if len(old) == len(new) == BUCKETS]
+        before = tuple(sum(old[n] for old, _ in comparable) for n in range(BUCKETS))
+        now = tuple(sum(new[n] for _, new in comparable) for n in range(BUCKETS))
         found[name] = {
             "p50": percentile_ms(before, now, 0.5),
             "p99": percentile_ms(before, now, 0.99),

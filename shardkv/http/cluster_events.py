@@ -102,7 +102,7 @@ class ClusterMonitor:
         self._number = 0
         self._document: dict[str, Any] = {}
         self._text = b""
-        self._news: asyncio.Future[None] = self._loop.create_future()
+        self._changed: asyncio.Future[None] = self._loop.create_future()
         self._looking: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
         self._closed = False
@@ -131,23 +131,23 @@ class ClusterMonitor:
         for each new snapshot.
         """
         self.watchers += 1
-        told, number = after, -1
+        sent, number = after, -1
         try:
             yield b"retry: %d\n\n" % RETRY_MS
             await self.document()
             while not self._closed:
                 pieces = []
-                for document in self.events.after(told):
-                    told = document["number"]
-                    pieces.append(_message("log", _json(document), told))
-                told = min(told, self.events.last)  # `after` may predate a restart.
+                for document in self.events.after(sent):
+                    sent = document["number"]
+                    pieces.append(_message("log", _json(document), sent))
+                sent = min(sent, self.events.last)  # `after` may predate a restart.
                 if self._number != number:
                     number = self._number
                     pieces.append(_message("cluster", self._text))
                 yield b"".join(pieces) or b": still here\n\n"
-                news = self._news
+                changed = self._changed
                 async with asyncio.timeout(LATE_SECONDS):
-                    await asyncio.shield(news)
+                    await asyncio.shield(changed)
         except TimeoutError:
             log.warning("closing an event stream because the cluster poll timed out")
         finally:
@@ -159,8 +159,8 @@ class ClusterMonitor:
         while True:
             view = around.view()
             number = 0 if view is None else int(view.config.number)
-            if news := self._local_events():
-                self.events.add(local_events(around.node, news, 0), self._when())
+            if events := self._local_events():
+                self.events.add(local_events(around.node, events, 0), self._when())
             now = self._loop.time()
             if number != self._config:
                 self.events.add(local_events(around.node, (), number), self._when())
@@ -204,8 +204,8 @@ class ClusterMonitor:
         loads: dict[str, NodeLoad | None] = {around.node: around.load()}
         storage: dict[str, NodeStorage | None] = {around.node: stored}
         kept = {around.node: around.kept()}
-        for name, told in zip(others, answers, strict=True):
-            seen[name], loads[name], storage[name], kept[name] = told
+        for name, reply in zip(others, answers, strict=True):
+            seen[name], loads[name], storage[name], kept[name] = reply
             if (status := seen[name]) is not None and status.node != name:
                 # Another node has taken over the address, so this node counts as unresponsive.
                 seen[name] = loads[name] = storage[name] = kept[name] = None
@@ -258,9 +258,9 @@ class ClusterMonitor:
         return report if report is not None and report.leads else None
 
     def _notify(self) -> None:
-        news, self._news = self._news, self._loop.create_future()
-        if not news.done():
-            news.set_result(None)
+        changed, self._changed = self._changed, self._loop.create_future()
+        if not changed.done():
+            changed.set_result(None)
 
     async def _ask(self, to: str) -> NodeReport:
         transport = self._around.transport

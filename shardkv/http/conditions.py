@@ -81,7 +81,7 @@ class Condition(NamedTuple):
     unmodified_since: int | None = None
     modified_since: int | None = None
 
-    def judge(self, there: ResourceState, *, reads: bool = False) -> Verdict:
+    def evaluate(self, there: ResourceState, *, reads: bool = False) -> Verdict:
         """Evaluate the preconditions against the state of a resource.
 
         Args:
@@ -106,7 +106,7 @@ class Condition(NamedTuple):
 
     def holds(self, version: int) -> bool:
         """Return whether a key at this version (0 if it does not exist) may be written."""
-        return self.judge(at_version(version)) is Verdict.GO_ON
+        return self.evaluate(at_version(version)) is Verdict.GO_ON
 
     def awaits(self, version: int) -> bool:
         """Return whether this version ends a long poll, given the versions in `If-None-Match`.

@@ -33,8 +33,8 @@ class DeleteHandlers:
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
 
-    async def range_(self, asked: RequestContext) -> Reply | StreamingReply:
-        query = query_of(asked.query, "prefix", "start", "end", "all_keys", "dry_run", "timeout")
+    async def range_(self, request: RequestContext) -> Reply | StreamingReply:
+        query = query_of(request.query, "prefix", "start", "end", "all_keys", "dry_run", "timeout")
         keys = selected_range(
             query.get("prefix"),
             query.get("start"),
@@ -42,15 +42,15 @@ class DeleteHandlers:
             all_keys=query_flag(query, "all_keys"),
             flag="all_keys=true",
         )
-        form = negotiate_media_type(asked.headers, JSON, LINES)
-        store, timeout = self._clerk(asked.by), timeout_of(query)
+        form = negotiate_media_type(request.headers, JSON, LINES)
+        store, timeout = self._clerk(request.by), timeout_of(query)
         if query_flag(query, "dry_run"):
             count = await keys.count_in(store, timeout)
-            await asked.by.still()
+            await request.by.still()
             return json_reply({"would_delete": count})
         running = RunningDelete(store, keys, timeout)
         try:
-            async with asked.body.staying(), asked.by.waiting():
+            async with request.body.staying(), request.by.waiting():
                 # Even a stream waits once, so that an early error gets its own status.
                 while not await running.wait() and form == JSON:
                     pass
@@ -63,12 +63,12 @@ class DeleteHandlers:
             return json_reply({"deleted": running.deleted})
         return StreamingReply(LINES, _totals(running), running.stop)
 
-    async def many(self, asked: RequestContext) -> Reply:
-        timeout = timeout_of(query_of(asked.query, "timeout"))
-        negotiate_media_type(asked.headers, JSON)
-        expect_json(asked.headers)
-        fields = json_of(await asked.body.read(BATCH_BODY_BYTES_MAX), {"keys": json_keys}, "keys")
-        existed = await self._clerk(asked.by).delete_many(fields["keys"], timeout=timeout)
+    async def many(self, request: RequestContext) -> Reply:
+        timeout = timeout_of(query_of(request.query, "timeout"))
+        negotiate_media_type(request.headers, JSON)
+        expect_json(request.headers)
+        fields = json_of(await request.body.read(BATCH_BODY_BYTES_MAX), {"keys": json_keys}, "keys")
+        existed = await self._clerk(request.by).delete_many(fields["keys"], timeout=timeout)
         rows = [{**bytes_field("key", key), "existed": found} for key, found in existed.items()]
         return json_reply({"deleted": sum(existed.values()), "keys": rows})
 

@@ -79,30 +79,30 @@ class FileHandlers:
         self._uploads = UploadSlots()
         self._streams = 0
 
-    async def get(self, asked: RequestContext) -> Reply | StreamingReply:
+    async def get(self, request: RequestContext) -> Reply | StreamingReply:
         """Handle `GET /files/{key}`: return the whole file or a range."""
-        key, seconds = key_of(asked.rest), _seconds(asked, "timeout")
-        condition = condition_of(asked.headers, reads=True)
-        source = await self._clerk(asked.by).files.open(key, timeout=seconds)
+        key, seconds = key_of(request.rest), _seconds(request, "timeout")
+        condition = condition_of(request.headers, reads=True)
+        source = await self._clerk(request.by).files.open(key, timeout=seconds)
         source.ahead_max = CHUNKS_EACH
         info = source.info
         now = self._wall_clock()
         # `Last-Modified` must not be later than the response (RFC 9110, section 8.8.2.1).
         there = ResourceState((info.etag.encode(),), int(min(info.modified, now)))
         about = _validator_headers(there)
-        match condition.judge(there, reads=True):
+        match condition.evaluate(there, reads=True):
             case Verdict.UNMET:
                 raise _unmet(there)
             case Verdict.KNOWN:
                 return Reply(304, b"", about)
-        if asked.method == "HEAD":  # `Range` applies only to GET (section 14.2).
+        if request.method == "HEAD":  # `Range` applies only to GET (section 14.2).
             nothing = _pieces(source, b"", 0)
             return StreamingReply(
                 OCTETS, nothing, lambda: None, 200, _with_length(about, info.size)
             )
         part = (
-            parse_range(asked.headers, info.size)
-            if if_range_matches(asked.headers, there, now)
+            parse_range(request.headers, info.size)
+            if if_range_matches(request.headers, there, now)
             else None
         )
         size = info.size if part is None else part.end - part.begin
@@ -128,11 +128,11 @@ class FileHandlers:
     def _ended(self) -> None:
         self._streams -= 1
 
-    async def put(self, asked: RequestContext) -> Reply:
+    async def put(self, request: RequestContext) -> Reply:
         """Handle `PUT /files/{key}`: store the body as a file."""
-        key, seconds = key_of(asked.rest), _seconds(asked, "timeout")
-        condition, name = condition_of(asked.headers), parse_idempotency_key(asked.headers)
-        clerk = self._clerk(asked.by)
+        key, seconds = key_of(request.rest), _seconds(request, "timeout")
+        condition, name = condition_of(request.headers), parse_idempotency_key(request.headers)
+        clerk = self._clerk(request.by)
 
         async def allowed() -> Version:
             """Check the preconditions, and return the key version at which they hold.
@@ -154,16 +154,16 @@ class FileHandlers:
                 wanted = await allowed()
             except RequestNameReused:
                 assert name is not None, "only a request with an idempotency key can reuse one"
-                written = await _digest_of_body(asked.body.pieces())
+                written = await _digest_of_body(request.body.pieces())
                 return await _replay_response(clerk, key, name, written, seconds)
         if condition is ALWAYS:
             wanted = None
         opening = clerk.files.open(key, "wb", if_version=wanted, timeout=seconds)
         async with self._uploads.place(opening) as out:
-            out.otherwise, out.expect = allowed, asked.by.still
+            out.otherwise, out.expect = allowed, request.by.still
             if name is not None:
                 out.named(name.once)
-            async for piece in asked.body.pieces():
+            async for piece in request.body.pieces():
                 await out.write(piece)
             try:
                 version = await out.close()
@@ -173,13 +173,13 @@ class FileHandlers:
                 return await _replay_response(clerk, key, name, written, seconds)
         return _written(IdempotencyRecord(bytes.fromhex(out.etag), out.size), version)
 
-    async def delete(self, asked: RequestContext) -> Reply:
+    async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /files/{key}`."""
-        key, seconds = key_of(asked.rest), _seconds(asked, "timeout")
-        condition = condition_of(asked.headers)
-        clerk = self._clerk(asked.by)
+        key, seconds = key_of(request.rest), _seconds(request, "timeout")
+        condition = condition_of(request.headers)
+        clerk = self._clerk(request.by)
         # The body is unused, but a malformed one must fail the request.
-        await asked.body.read(JSON_BODY_BYTES_MAX)
+        await request.body.read(JSON_BODY_BYTES_MAX)
         while True:
             there, version = await _current_state(clerk, key, seconds)
             # This takes precedence over preconditions (RFC 9110, section 13.2.1).
@@ -192,10 +192,10 @@ class FileHandlers:
                 continue  # The key was written concurrently, so check it again.
             return Reply(204)
 
-    async def list_(self, asked: RequestContext) -> Reply:
+    async def list_(self, request: RequestContext) -> Reply:
         """Handle `GET /files`: return a page of files in key order."""
-        query = query_of(asked.query, "prefix", "after", "limit", "timeout")
-        found = self._clerk(asked.by).files.list(
+        query = query_of(request.query, "prefix", "after", "limit", "timeout")
+        found = self._clerk(request.by).files.list(
             query.get("prefix", b""),
             after=query.get("after"),
             limit=query_integer(query, "limit", PAGE_ROWS_MAX, 1, PAGE_ROWS_MAX),
@@ -256,7 +256,7 @@ async def _current_state(clerk: Store, key: bytes, seconds: float) -> tuple[Reso
 
 def _check(condition: Condition, there: ResourceState) -> None:
     """Raise `Problem` if a write's preconditions do not hold."""
-    if condition.judge(there) is not Verdict.GO_ON:
+    if condition.evaluate(there) is not Verdict.GO_ON:
         raise _unmet(there)
 
 
@@ -268,9 +268,9 @@ def _unmet(there: ResourceState) -> Problem:
     return Problem(412, "version-mismatch", words)
 
 
-def _seconds(asked: RequestContext, *known: str) -> float:
+def _seconds(request: RequestContext, *known: str) -> float:
     """Return the timeout of each step, in seconds."""
-    query = query_of(asked.query, *known)
+    query = query_of(request.query, *known)
     return timeout_of(query) if "timeout" in query else STEP_SECONDS
 
 

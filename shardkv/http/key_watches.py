@@ -42,15 +42,15 @@ class KeyWatches:
         self._clerk = clerk
         self._open: dict[Watch, None] = {}
 
-    async def watch(self, asked: RequestContext) -> StreamingReply:
+    async def watch(self, request: RequestContext) -> StreamingReply:
         """Handle `GET /watch?prefix=` and `GET /watch?key=`."""
-        query = query_of(asked.query, "prefix", "key", "existing", "timeout")
+        query = query_of(request.query, "prefix", "key", "existing", "timeout")
         existing = query_flag(query, "existing")
         timeout = timeout_of(query)
         prefix, key = query.get("prefix", b""), query.get("key")
         if key is not None and prefix:
             raise BadRequest("specify either prefix or key, not both")
-        clerk = self._clerk(asked.by)
+        clerk = self._clerk(request.by)
         self._acquire_slot()
         try:
             watch = await clerk.watch(prefix, key=key, existing=existing, timeout=timeout)
@@ -87,7 +87,7 @@ class KeyWatches:
             except ShardKVError as error:
                 yield b"event: problem\ndata: %b\n\n" % problem_of(error).body()
 
-    async def another(
+    async def wait_for_change(
         self, clerk: Store, key: bytes, condition: Condition, seconds: float, timeout: float
     ) -> Row:
         """Wait until the key is deleted or has a version that `condition` awaits, and return it.

@@ -89,32 +89,32 @@ class KeyHandlers:
         clerk: Returns this node's clerk, or raises `Problem`. The clerk reaches all groups, so any
             node can serve any key.
         get_writes: Whether `GET /set` may write (the `http_get_writes` setting).
-        another: Waits for a new version of a key (`key_watches.py`).
+        wait_for_change: Waits for a new version of a key (`key_watches.py`).
     """
 
-    def __init__(self, clerk: ClerkOf, *, get_writes: bool, another: VersionWaiter) -> None:
+    def __init__(self, clerk: ClerkOf, *, get_writes: bool, wait_for_change: VersionWaiter) -> None:
         self._clerk = clerk
         self._get_writes = get_writes
-        self._another = another
+        self._wait_for_change = wait_for_change
 
-    async def get(self, asked: RequestContext) -> Reply:
+    async def get(self, request: RequestContext) -> Reply:
         """Handle `GET /kv/{key}`."""
-        key = key_of(asked.rest)
-        query = query_of(asked.query, "consistency", "max_age", "timeout", "ttl", "wait")
+        key = key_of(request.rest)
+        query = query_of(request.query, "consistency", "max_age", "timeout", "ttl", "wait")
         how = parse_read_options(query)
-        form = negotiate_media_type(asked.headers, JSON, OCTETS)
-        condition = condition_of(asked.headers, reads=True)
-        asked.by.lasts = "wait" in query
-        clerk = self._clerk(asked.by)
-        session = session_of(clerk, asked.headers)
+        form = negotiate_media_type(request.headers, JSON, OCTETS)
+        condition = condition_of(request.headers, reads=True)
+        request.by.lasts = "wait" in query
+        clerk = self._clerk(request.by)
+        session = session_of(clerk, request.headers)
         if "ttl" in query and _wants_ttl(query, session):
-            living = await clerk.get_with_ttl(key, timeout=how.timeout)
-            row = Row(living.value, living.version)
-            return _not_modified(row, condition) or row_with_ttl_reply(key, living, form)
+            row_with_ttl = await clerk.get_with_ttl(key, timeout=how.timeout)
+            row = Row(row_with_ttl.value, row_with_ttl.version)
+            return _not_modified(row, condition) or row_with_ttl_reply(key, row_with_ttl, form)
         if "wait" in query:
             seconds = _wait_of(query, condition, session)
-            async with asked.body.staying(), asked.by.waiting():
-                row = await self._another(clerk, key, condition, seconds, how.timeout)
+            async with request.body.staying(), request.by.waiting():
+                row = await self._wait_for_change(clerk, key, condition, seconds, how.timeout)
             return _not_modified(row, condition) or row_reply(key, row, form)
         with session_token_on_errors(session):
             row = await clerk.get_row(
@@ -127,16 +127,16 @@ class KeyHandlers:
             reply = _not_modified(row, condition) or row_reply(key, row, form)
             return with_session_token(reply, session)
 
-    async def put(self, asked: RequestContext) -> Reply:
+    async def put(self, request: RequestContext) -> Reply:
         """Handle `PUT /kv/{key}`. The body is JSON (`{"value": TEXT}`) or raw bytes."""
-        key, timeout, condition, is_one = _write_of(asked, "consistency")
-        name, ttl = parse_idempotency_key(asked.headers), ttl_of(asked.headers)
-        value, sent = await value_of(asked)
-        form = _write_form(asked.headers, sent)
+        key, timeout, condition, is_one = _write_of(request, "consistency")
+        name, ttl = parse_idempotency_key(request.headers), ttl_of(request.headers)
+        value, sent = await value_of(request)
+        form = _write_form(request.headers, sent)
         if form == JSON:
             key_text(key)
-        clerk = self._clerk(asked.by)
-        session = session_of(clerk, asked.headers)
+        clerk = self._clerk(request.by)
+        session = session_of(clerk, request.headers)
         shown = value if sent == JSON else None
         if is_one and condition is ALWAYS and allows_hinted_write(ONE, name, ttl, session):
             taken = await clerk.write_or_keep(key, value, timeout=timeout)
@@ -152,16 +152,16 @@ class KeyHandlers:
             version = await _perform_write(clerk, key, condition, name, timeout, write)
         return with_session_token(written_reply(key, form, version, STORED, shown), session)
 
-    async def append(self, asked: RequestContext) -> Reply:
+    async def append(self, request: RequestContext) -> Reply:
         """Handle `POST /append/{key}`: append the body to the value."""
-        key, timeout, condition, _ = _write_of(asked)
-        name, ttl = parse_idempotency_key(asked.headers), ttl_of(asked.headers)
-        value, sent = await value_of(asked)
-        form = _write_form(asked.headers, sent)
+        key, timeout, condition, _ = _write_of(request)
+        name, ttl = parse_idempotency_key(request.headers), ttl_of(request.headers)
+        value, sent = await value_of(request)
+        form = _write_form(request.headers, sent)
         if form == JSON:
             key_text(key)
-        clerk = self._clerk(asked.by)
-        session = session_of(clerk, asked.headers)
+        clerk = self._clerk(request.by)
+        session = session_of(clerk, request.headers)
 
         async def write(_: int | None, once: IdempotencyKey | None, timeout: float) -> int:
             return await clerk.append(
@@ -172,17 +172,17 @@ class KeyHandlers:
             version = await _perform_write(clerk, key, condition, name, timeout, write)
         return with_session_token(written_reply(key, form, version, APPENDED, None), session)
 
-    async def delete(self, asked: RequestContext) -> Reply:
+    async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /kv/{key}`. Without `If-Match`, deleting a missing key succeeds."""
-        key, timeout, condition, is_one = _write_of(asked, "consistency")
-        name = parse_idempotency_key(asked.headers)
-        form = negotiate_media_type(asked.headers, JSON, OCTETS)
+        key, timeout, condition, is_one = _write_of(request, "consistency")
+        name = parse_idempotency_key(request.headers)
+        form = negotiate_media_type(request.headers, JSON, OCTETS)
         if form == JSON:
             key_text(key)
         # The body is unused, but a malformed one must fail the request.
-        await asked.body.read(JSON_BODY_BYTES_MAX)
-        clerk = self._clerk(asked.by)
-        session = session_of(clerk, asked.headers)
+        await request.body.read(JSON_BODY_BYTES_MAX)
+        clerk = self._clerk(request.by)
+        session = session_of(clerk, request.headers)
         if is_one and condition is ALWAYS and allows_hinted_write(ONE, name, session):
             taken = await clerk.write_or_keep(key, None, timeout=timeout)
             return hinted_write_reply(key, form, taken, DELETED, None)
@@ -198,13 +198,13 @@ class KeyHandlers:
             await _perform_write(clerk, key, condition, name, timeout, write)
         return with_session_token(written_reply(key, form, 0, DELETED, None), session)
 
-    async def old_get(self, asked: RequestContext) -> Reply:
+    async def old_get(self, request: RequestContext) -> Reply:
         """Handle `GET /get?key=`: return the value as text."""
-        query = query_of(asked.query, "key", "consistency", "max_age", "timeout")
+        query = query_of(request.query, "key", "consistency", "max_age", "timeout")
         key, how = _query_key(query), parse_read_options(query)
-        condition = condition_of(asked.headers, reads=True)
-        clerk = self._clerk(asked.by)
-        session = session_of(clerk, asked.headers)
+        condition = condition_of(request.headers, reads=True)
+        clerk = self._clerk(request.by)
+        session = session_of(clerk, request.headers)
         with session_token_on_errors(session):
             row = await clerk.get_row(
                 key,
@@ -220,11 +220,11 @@ class KeyHandlers:
             text_or_406(row.value)
             return with_session_token(text_reply(row.value, etag(row.version)), session)
 
-    async def old_set(self, asked: RequestContext) -> Reply:
+    async def old_set(self, request: RequestContext) -> Reply:
         """Handle `/set?key=&value=`. GET needs a local command-line client or `get_writes`."""
-        if asked.method != "POST" and not (
-            asked.method == "GET"
-            and (self._get_writes or is_local_command_line(asked.headers, asked.client))
+        if request.method != "POST" and not (
+            request.method == "GET"
+            and (self._get_writes or is_local_command_line(request.headers, request.client))
         ):
             raise Problem(
                 403,
@@ -234,15 +234,15 @@ class KeyHandlers:
                 "node.yaml or SHARDKV_HTTP_GET_WRITES=true in its environment and restart the "
                 "node",
             )
-        query = query_of(asked.query, "key", "value", "timeout")
+        query = query_of(request.query, "key", "value", "timeout")
         key, timeout = _query_key(query), timeout_of(query)
         value = query.get("value")
         if value is None:
             raise BadRequest("the query parameter value is missing")
-        ttl = ttl_of(asked.headers)
-        await asked.body.read(JSON_BODY_BYTES_MAX)
-        clerk = self._clerk(asked.by)
-        session = session_of(clerk, asked.headers)
+        ttl = ttl_of(request.headers)
+        await request.body.read(JSON_BODY_BYTES_MAX)
+        clerk = self._clerk(request.by)
+        session = session_of(clerk, request.headers)
         with session_token_on_errors(session):
             version = await clerk.put(key, value, ttl=ttl, session=session, timeout=timeout)
         return with_session_token(text_reply(b"OK\n", etag(version)), session)
@@ -268,10 +268,10 @@ def _wait_of(
 
 def _wants_ttl(query: Mapping[str, bytes], session: ReadSession | None) -> bool:
     """Return whether a read requests the remaining TTL. Raise `BadRequest` on misuse."""
-    asked = query["ttl"].lower()
-    if asked == b"false":
+    request = query["ttl"].lower()
+    if request == b"false":
         return False
-    if asked != b"true":
+    if request != b"true":
         raise BadRequest(f"on a read, ttl must be true or false; {SETS_TTL}")
     if session is not None or not {"consistency", "max_age", "wait"}.isdisjoint(query):
         raise BadRequest(
@@ -289,7 +289,7 @@ def _not_modified(row: Row, condition: Condition) -> Reply | None:
     """
     if condition is ALWAYS or row.value is None:
         return None
-    match condition.judge(at_version(row.version), reads=True):
+    match condition.evaluate(at_version(row.version), reads=True):
         case Verdict.UNMET:
             raise VersionMismatch(row.version)
         case Verdict.KNOWN:
@@ -297,17 +297,17 @@ def _not_modified(row: Row, condition: Condition) -> Reply | None:
     return None
 
 
-def _write_of(asked: RequestContext, *more: str) -> tuple[bytes, float, Condition, bool]:
+def _write_of(request: RequestContext, *more: str) -> tuple[bytes, float, Condition, bool]:
     """Return a write's key, timeout and preconditions, and whether it has `consistency=one`.
 
     Args:
         more: The query parameters allowed in addition to `timeout`.
     """
-    key = key_of(asked.rest)
-    query = query_of(asked.query, "timeout", *more)
+    key = key_of(request.rest)
+    query = query_of(request.query, "timeout", *more)
     level = query.get("consistency")
     is_one = level is not None and allows_hinted_write(text_of(level.lower(), "consistency"))
-    return key, timeout_of(query), condition_of(asked.headers), is_one
+    return key, timeout_of(query), condition_of(request.headers), is_one
 
 
 def _perform_write(
@@ -368,22 +368,22 @@ async def _conditional_write(
             continue
 
 
-async def value_of(asked: RequestContext) -> tuple[bytes, str]:
+async def value_of(request: RequestContext) -> tuple[bytes, str]:
     """Return the value in the body of a write, and its form: `JSON` or `OCTETS`.
 
     Raises:
         Problem: 415, if the media type does not say how to read the body.
     """
-    kind = media_type(asked.headers)
+    kind = media_type(request.headers)
     if kind == OCTETS:
-        return await asked.body.read(RAW_BODY_BYTES_MAX), kind
+        return await request.body.read(RAW_BODY_BYTES_MAX), kind
     if kind == JSON:
-        return put_value(await asked.body.read(JSON_BODY_BYTES_MAX)), kind
+        return put_value(await request.body.read(JSON_BODY_BYTES_MAX)), kind
     # Any web page can POST these types to another origin. A PUT needs a CORS preflight, which this
     # server never grants. So they are accepted for PUT only, in addition to the origin checks.
-    if kind not in _DEFAULT_TYPES or asked.method != "PUT":
+    if kind not in _DEFAULT_TYPES or request.method != "PUT":
         raise _unsupported("this request does not accept that Content-Type")
-    body = await asked.body.read(RAW_BODY_BYTES_MAX)
+    body = await request.body.read(RAW_BODY_BYTES_MAX)
     if not kind and not body:
         raise _unsupported("the request has neither a body nor a Content-Type")
     if _is_wrapped(body, kind):

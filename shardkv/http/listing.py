@@ -41,22 +41,22 @@ class ListHandler:
         self._clerk = clerk
         self._streams = 0
 
-    async def list_(self, asked: RequestContext) -> Reply | StreamingReply:
+    async def list_(self, request: RequestContext) -> Reply | StreamingReply:
         query = query_of(
-            asked.query,
+            request.query,
             *("prefix", "start", "end", "reverse", "delimiter"),
             *("after", "limit", "token", "values"),
             *("consistency", "max_age", "timeout"),
         )
         how = parse_read_options(query)
         values = query_flag(query, "values")
-        form = negotiate_media_type(asked.headers, JSON, LINES)
-        if header(asked.headers, SESSION) is not None:
+        form = negotiate_media_type(request.headers, JSON, LINES)
+        if header(request.headers, SESSION) is not None:
             raise BadRequest("listing keys over HTTP does not support sessions")
         prefix, after = query.get("prefix", b""), query.get("after")
         start, end, delimiter = query.get("start"), query.get("end"), query.get("delimiter")
         reverse = query_flag(query, "reverse")
-        clerk = self._clerk(asked.by)
+        clerk = self._clerk(request.by)
         if form == LINES:
             if "token" in query:
                 raise BadRequest("a streamed list does not accept a token; use after=KEY")
@@ -92,13 +92,15 @@ class ListHandler:
         )
         return json_reply({"keys": [_entry(row) for row in page.rows], "token": page.token})
 
-    async def count(self, asked: RequestContext) -> Reply:
-        query = query_of(asked.query, "prefix", "start", "end", "consistency", "max_age", "timeout")
+    async def count(self, request: RequestContext) -> Reply:
+        query = query_of(
+            request.query, "prefix", "start", "end", "consistency", "max_age", "timeout"
+        )
         how = parse_read_options(query)
-        negotiate_media_type(asked.headers, JSON)
-        if header(asked.headers, SESSION) is not None:
+        negotiate_media_type(request.headers, JSON)
+        if header(request.headers, SESSION) is not None:
             raise BadRequest("counting keys over HTTP does not support sessions")
-        keys = await self._clerk(asked.by).count(
+        keys = await self._clerk(request.by).count(
             query.get("prefix", b""),
             start=query.get("start"),
             end=query.get("end"),

@@ -115,11 +115,13 @@ def _rates(spans: Sequence[tuple[NodeLoad, NodeLoad]]) -> dict[str, Any]:
         rates[f"{name}_per_second"] = round(total / STEP_SECONDS, 1)
     for name, kind in _TIMED.items():
         pairs = [(getattr(old, kind), getattr(new, kind)) for old, new in spans]
-        alike = [
+        comparable = [
             (old, new) for old, new in pairs if old and len(old) == len(new) == len(pairs[0][1])
         ]
-        before = tuple([sum(column) for column in zip(*(old for old, _ in alike), strict=True)])
-        now = tuple([sum(column) for column in zip(*(new for _, new in alike), strict=True)])
+        before = tuple(
+            [sum(column) for column in zip(*(old for old, _ in comparable), strict=True)]
+        )
+        now = tuple([sum(column) for column in zip(*(new for _, new in comparable), strict=True)])
         rates[name] = {
             "p50": percentile_ms(before, now, 0.5),
             "p99": percentile_ms(before, now, 0.99),

@@ -69,7 +69,7 @@ class PageLogins:
         login = self._open.get(self._cookie(headers))
         if login is None:
             return None
-        user = self._logins.keeper.users.called(login.user.name)
+        user = self._logins.authenticator.users.called(login.user.name)
         if user is None or user.secrets != login.user.secrets or self._logins.now() > login.ends:
             return None
         shown = next((value for name, value in headers if name == PAGE), b"")
@@ -78,24 +78,24 @@ class PageLogins:
         if login.token is None:
             return user
         try:
-            return self._logins.keeper.known(login.token)
+            return self._logins.authenticator.known(login.token)
         except TokenExpired as error:
             del self._open[self._cookie(headers)]
             raise NotLoggedIn(str(error)) from None
 
-    async def login(self, asked: RequestContext) -> Reply:
+    async def login(self, request: RequestContext) -> Reply:
         """Handle `POST /login`, which takes a user name and a password or token."""
-        query_of(asked.query)
-        expect_json(asked.headers)
+        query_of(request.query)
+        expect_json(request.headers)
         fields = {"name": json_text, "secret": json_text}
-        given = json_of(await asked.body.read(JSON_BODY_BYTES_MAX), fields)
+        given = json_of(await request.body.read(JSON_BODY_BYTES_MAX), fields)
         if len(given) < len(fields):
             raise BadRequest('the JSON body must have the fields "name" and "secret"')
-        user = await self._logins.password(given["name"], given["secret"], asked.client)
+        user = await self._logins.password(given["name"], given["secret"], request.client)
         # A cluster without authentication accepts any login, but as the anonymous user.
         if user.name != given["name"]:
             raise WrongLogin
-        asked.by.logged_in(user)
+        request.by.logged_in(user)
         cookie, page = self._new_secret(), self._new_secret()
         self._evict_logins()
         ends = self._logins.now() + LOGIN_SECONDS
@@ -104,16 +104,16 @@ class PageLogins:
             {**_user_document(user), "page": page}, headers=self._set(cookie, LOGIN_SECONDS)
         )
 
-    async def logout(self, asked: RequestContext) -> Reply:
+    async def logout(self, request: RequestContext) -> Reply:
         """Handle `POST /logout`."""
-        query_of(asked.query)
-        self._open.pop(self._cookie(asked.headers), None)
+        query_of(request.query)
+        self._open.pop(self._cookie(request.headers), None)
         return Reply(204, b"", self._set("", 0))
 
-    async def whoami(self, asked: RequestContext) -> Reply:
+    async def whoami(self, request: RequestContext) -> Reply:
         """Handle `GET /whoami`: return the current user and the user's permissions."""
-        query_of(asked.query)
-        return json_reply(_user_document(asked.by.user))
+        query_of(request.query)
+        return json_reply(_user_document(request.by.user))
 
     def _cookie(self, headers: Headers) -> str:
         for name, value in headers:

@@ -160,8 +160,8 @@ class _NodeCollector(Collector):
             yield from _usage(node.assembly)
             yield from _databases(node.databases)
             yield from _compaction(node.compactor)
-            if node.assembly.keeper is not None:
-                yield from _hinted_writes(node.assembly.keeper)
+            if node.assembly.hint_queue is not None:
+                yield from _hinted_writes(node.assembly.hint_queue)
             yield from _scrubber(*node.inspector.counts if node.inspector else (0, 0))
             if node.view is not None:
                 yield _gauge(
@@ -221,8 +221,8 @@ def _access(access: AccessStats) -> Iterator[Family]:
     )  # fmt: skip
 
 
-def _hinted_writes(keeper: HintedWriteQueue) -> Iterator[Family]:
-    about = keeper.about()
+def _hinted_writes(hint_queue: HintedWriteQueue) -> Iterator[Family]:
+    about = hint_queue.about()
     yield _gauge(
         "shardkv_kept_keys",
         "Number of keys with hinted writes stored only on this node.",
@@ -247,7 +247,7 @@ def _hinted_writes(keeper: HintedWriteQueue) -> Iterator[Family]:
         "stored as siblings (copied), and the deletes among those siblings (dropped).",
         labels=("what",),
     )
-    for what, count in keeper.counts.items():
+    for what, count in hint_queue.counts.items():
         writes.add_metric((what,), count)
     yield writes
 
@@ -321,7 +321,7 @@ def _operations(node: RunningNode) -> Iterator[Family]:
         "shardkv_watches",
         "Number of watches waiting for a change, counted once for each watched group that "
         "this node leads.",
-        node.assembly.news.questions,
+        node.assembly.change_feed.questions,
     )
     proposals = GaugeMetricFamily(
         "shardkv_proposals_waiting", "Number of proposals waiting to be committed and applied.",
@@ -375,7 +375,7 @@ def _placement(current: str | None) -> Family:
     return family
 
 
-def _desired_voters(status: NodeStatus, wished: Callable[[int], int]) -> Family:
+def _desired_voters(status: NodeStatus, replication_factor: Callable[[int], int]) -> Family:
     family = GaugeMetricFamily(
         "shardkv_raft_voters_wished",
         "Desired number of voters in the group (replication factor); 0 if not set.",
@@ -383,7 +383,7 @@ def _desired_voters(status: NodeStatus, wished: Callable[[int], int]) -> Family:
     )
     for replica in status.replicas:
         if not replica.superseded:
-            family.add_metric((str(replica.gid),), wished(replica.gid))
+            family.add_metric((str(replica.gid),), replication_factor(replica.gid))
     return family
 
 
@@ -512,7 +512,7 @@ def _transactions(assembly: GroupServices) -> Iterator[Family]:
         machine, label = group.server.machine, (str(gid),)
         families["parts"].add_metric(label, sum(1 for _ in machine.parts()))
         families["outcomes"].add_metric(label, sum(1 for _ in machine.outcomes()))
-        families["unheard"].add_metric(label, len(group.settling.unheard))
+        families["unheard"].add_metric(label, len(group.settling.unresponsive))
         settled.add_metric(label, group.settling.settled)
     yield from families.values()
     yield settled
@@ -597,7 +597,7 @@ def _disk(node: StartingNode, database_bytes: Mapping[str, int]) -> Iterator[Fam
     yield _gauge(
         "shardkv_disk_full",
         "1 while less than free_percent_min of the disk is free and client writes are rejected.",
-        int(not node.roomy()),
+        int(not node.has_disk_space()),
     )
     space = disk_usage(node.directory)
     yield _gauge("shardkv_disk_free_bytes", "Free space on the data volume in bytes.", space.free)
@@ -690,9 +690,9 @@ def _histograms(
 
 def buckets_of(histogram: Histogram) -> list[Any]:
     """Return cumulative `(upper bound in seconds, count)` buckets, ending with `+Inf`."""
-    found, sofar = [], 0
+    found, cumulative = [], 0
     bounds = [f"{bound / 1e6:g}" for bound in BOUNDS_US]
     for bound, count in zip([*bounds, "+Inf"], histogram.buckets, strict=True):
-        sofar += count
-        found.append((bound, sofar))
+        cumulative += count
+        found.append((bound, cumulative))
     return found

@@ -51,7 +51,7 @@ class StartingNode(NamedTuple):
     tracing: "Tracing | None" = None
     frames: Callable[[], Mapping[str, int]] = dict
     """Returns the counts of peer frames by outcome (`GrpcTransport.frames`)."""
-    roomy: Callable[[], bool] = lambda: True
+    has_disk_space: Callable[[], bool] = lambda: True
     """Returns whether there is enough free disk space for client writes."""
     homes: Callable[[], Iterable[NodeLocation]] = tuple
     """Returns the data directories of the nodes, as far as this node knows them."""
@@ -81,7 +81,7 @@ class RunningNode(NamedTuple):
         """The latest configuration known to this node."""
         return self.assembly.feed.view
 
-    def surroundings(self) -> MonitorContext:
+    def monitor_context(self) -> MonitorContext:
         """Return the context for the cluster monitor."""
         start, noticing = self.start, self.noticing
         return MonitorContext(
@@ -100,7 +100,7 @@ class RunningNode(NamedTuple):
 
     def kept(self) -> HintQueueStatus | None:
         """Return the status of this node's hinted writes."""
-        return None if self.assembly.keeper is None else self.assembly.keeper.about()
+        return None if self.assembly.hint_queue is None else self.assembly.hint_queue.about()
 
     def owed(self) -> list[int]:
         """See `shardkv.node.event_log.missing_replicas`."""

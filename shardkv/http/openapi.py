@@ -1003,12 +1003,12 @@ class OpenApiHandlers:
     def __init__(self, routes: Iterable["Route"]) -> None:
         self._routes = routes
 
-    async def openapi(self, asked: RequestContext) -> Reply:
-        query_of(asked.query)
+    async def openapi(self, request: RequestContext) -> Reply:
+        query_of(request.query)
         return self._openapi
 
-    async def docs(self, asked: RequestContext) -> Reply:
-        query_of(asked.query)
+    async def docs(self, request: RequestContext) -> Reply:
+        query_of(request.query)
         return self._docs
 
     @cached_property

@@ -76,15 +76,15 @@ class Page:
         self._contents: Mapping[str, bytes] | None = None
         self._assets: dict[str, Asset] = {}
 
-    async def index(self, asked: RequestContext) -> Reply:
-        return self.reply(INDEX, asked.headers)
+    async def index(self, request: RequestContext) -> Reply:
+        return self.reply(INDEX, request.headers)
 
-    async def icon(self, asked: RequestContext) -> Reply:
-        return self.reply("favicon.svg", asked.headers)
+    async def icon(self, request: RequestContext) -> Reply:
+        return self.reply("favicon.svg", request.headers)
 
-    async def asset(self, asked: RequestContext) -> Reply:
+    async def asset(self, request: RequestContext) -> Reply:
         """Serve a file from `assets/`, whose name contains its content hash."""
-        return self.reply(HASHED + asked.rest.decode("latin-1"), asked.headers)
+        return self.reply(HASHED + request.rest.decode("latin-1"), request.headers)
 
     def reply(self, name: str, headers: RequestHeaders) -> Reply:
         """Return the response to a request for a file.
@@ -98,7 +98,7 @@ class Page:
         is_zipped = accepts_gzip(headers)
         tag = asset.zipped_tag if is_zipped else asset.tag
         sent = (*asset.headers, (b"etag", tag), *_ALWAYS)
-        match condition_of(headers, reads=True).judge(
+        match condition_of(headers, reads=True).evaluate(
             ResourceState((tag.strip(b'"'),)), reads=True
         ):
             case Verdict.KNOWN:

@@ -135,16 +135,18 @@ def row_reply(key: bytes, row: Row, form: str) -> Reply:
     return Reply(200, body.encode(), (*_JSON_HEADERS, *etag(row.version), BY_FORM))
 
 
-def row_with_ttl_reply(key: bytes, living: Living, form: str) -> Reply:
+def row_with_ttl_reply(key: bytes, row_with_ttl: Living, form: str) -> Reply:
     """Return the response of `row_reply` with the remaining TTL in seconds.
 
     The TTL is in the JSON field `ttl` and in the `Shardkv-Ttl` header. The header is omitted if the
     key does not expire.
     """
-    reply = row_reply(key, Row(living.value, living.version), form)
-    left = living.remaining
+    reply = row_reply(key, Row(row_with_ttl.value, row_with_ttl.version), form)
+    left = row_with_ttl.remaining
     if form == JSON:
-        reply = json_reply({**json.loads(reply.body), "ttl": left}, headers=etag(living.version))
+        reply = json_reply(
+            {**json.loads(reply.body), "ttl": left}, headers=etag(row_with_ttl.version)
+        )
     if left is None:
         return reply
     return reply._replace(headers=(*reply.headers, (b"shardkv-ttl", b"%.3f" % left)))

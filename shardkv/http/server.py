@@ -34,7 +34,7 @@ from httptools import (
     parse_url,
 )
 
-from labrpc.grpc.keepalive import ASKED_MIN, keep_alive, socket_of, unacked_data
+from labrpc.grpc.keepalive import UNANSWERED_PINGS_MIN, keep_alive, socket_of, unacked_data
 from labrpc.grpc.tls_port import TlsPort
 from shardkv.http.app import PROBES
 from shardkv.http.limits import (
@@ -255,7 +255,7 @@ class HttpConnection(asyncio.Protocol):
         self._resume_reading()
 
     def authenticated(self) -> None:
-        self._state.strangers.pop(self, None)
+        self._state.unauthenticated.pop(self, None)
 
     def _head(
         self, request: Request, status: int, headers: Sequence[Header], framing: bytes
@@ -302,7 +302,7 @@ class HttpConnection(asyncio.Protocol):
         state.schedule_check()
         if len(state.connections) > state.connections_max:
             state.make_room()
-        state.strangers[self] = None
+        state.unauthenticated[self] = None
         self._is_spare = len(state.connections) > state.connections_max
         if len(state.connections) > state.connections_max + SPARE_CONNECTIONS:
             self._refuse(_too_many(state.connections_max))
@@ -311,7 +311,7 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._state.connections.pop(self, None)
-        self._state.strangers.pop(self, None)
+        self._state.unauthenticated.pop(self, None)
         self._stop_awaiting_headers()
         self._transport.closed()
         while self._requests:
@@ -591,7 +591,7 @@ class HttpConnection(asyncio.Protocol):
         if self._taken_at is None or arrived != self._arrived:
             self._arrived, self._taken_at = arrived, now
             return
-        is_silent = sent is not None and sent.asked >= ASKED_MIN
+        is_silent = sent is not None and sent.pings >= UNANSWERED_PINGS_MIN
         if now - self._taken_at >= (GONE_SECONDS if is_silent else SEND_SECONDS):
             # Reset the connection, or the kernel would keep buffering data that the client never
             # reads.
@@ -689,7 +689,7 @@ class _State:
         self.connections_max = min(
             CONNECTIONS_MAX, connection_limits(open_file_limit(), tls=False).http
         )
-        self.strangers: dict[HttpConnection, None] = {}
+        self.unauthenticated: dict[HttpConnection, None] = {}
         """The connections on which no user has logged in, oldest first."""
         self.tasks: dict[asyncio.Task[None], None] = {}
         self.refused: dict[str, int] = {}
@@ -713,13 +713,13 @@ class _State:
         `EVICTABLE_AFTER_SECONDS`.
         """
         if (
-            len(self.strangers) > self.connections_max // UNAUTHENTICATED_SHARE_DIVISOR
+            len(self.unauthenticated) > self.connections_max // UNAUTHENTICATED_SHARE_DIVISOR
             and self.is_protected()
         ):
-            stranger = next(iter(self.strangers))
-            del self.strangers[stranger]
-            self.connections.pop(stranger, None)
-            stranger.abort()
+            victim = next(iter(self.unauthenticated))
+            del self.unauthenticated[victim]
+            self.connections.pop(victim, None)
+            victim.abort()
             self.count_refusal("stranger")
             return
         idle = {each: each.idle_since for each in self.connections if each.idle_since is not None}
@@ -793,7 +793,7 @@ class HttpServer:
                 self._protocol, host=host, port=port, backlog=BACKLOG
             )
         else:
-            listening = TlsPort(self._protocol, tls, strangers_max=self._state.connections_max)
+            listening = TlsPort(self._protocol, tls, handshakes_max=self._state.connections_max)
             await listening.open(host, port, backlog=BACKLOG)
             self._server = listening
 

@@ -109,7 +109,11 @@ class NodeHttp:
         pages = PageLogins(logins, config.port, is_secure=tls is not None)
         metrics = NodeMetrics(node, lambda: self.node, self._figures)
         handlers = (
-            KeyHandlers(self._clerk, get_writes=config.get_writes, another=self._watches.another),
+            KeyHandlers(
+                self._clerk,
+                get_writes=config.get_writes,
+                wait_for_change=self._watches.wait_for_change,
+            ),
             TransactionHandlers(self._clerk),
             TtlHandlers(self._clerk),
             DeleteHandlers(self._clerk),
@@ -158,7 +162,7 @@ class NodeHttp:
     def run(self, node: RunningNode) -> None:
         """Start serving all routes, now that the node is running."""
         self.node = node
-        around = node.surroundings()
+        around = node.monitor_context()
         self._watching = ClusterMonitor(around, self._when)
         self._watching.start()
         self._history = LoadHistory(around, self._wall_clock)
@@ -177,8 +181,8 @@ class NodeHttp:
         return by.store(_require_started(self.node).clerk)
 
     def _is_protected(self) -> bool:
-        keeper = self._logins.keeper
-        return keeper.is_heard and keeper.users.is_protected
+        authenticator = self._logins.authenticator
+        return authenticator.is_heard and authenticator.users.is_protected
 
     def _when(self) -> str:
         now = datetime.fromtimestamp(self._wall_clock(), UTC)

@@ -37,20 +37,20 @@ class SiblingHandlers:
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
 
-    async def keys(self, asked: RequestContext) -> Reply:
+    async def keys(self, request: RequestContext) -> Reply:
         """Handle `GET /copies?prefix=`: list the keys that have siblings."""
-        query = query_of(asked.query, "prefix", "timeout")
+        query = query_of(request.query, "prefix", "timeout")
         timeout = timeout_of(query)
-        negotiate_media_type(asked.headers, JSON)
-        keys = await self._clerk(asked.by).with_copies(query.get("prefix", b""), timeout=timeout)
+        negotiate_media_type(request.headers, JSON)
+        keys = await self._clerk(request.by).with_copies(query.get("prefix", b""), timeout=timeout)
         some = [bytes_field("key", key) for key in keys[:PAGE_ROWS_MAX]]
         return json_reply({"keys": some, "count": len(keys)})
 
-    async def get(self, asked: RequestContext) -> Reply:
+    async def get(self, request: RequestContext) -> Reply:
         """Handle `GET /copies/{key}`: return the key and its siblings."""
-        key, timeout = key_of(asked.rest), timeout_of(query_of(asked.query, "timeout"))
-        negotiate_media_type(asked.headers, JSON)
-        found = await siblings(self._clerk(asked.by), key, timeout)
+        key, timeout = key_of(request.rest), timeout_of(query_of(request.query, "timeout"))
+        negotiate_media_type(request.headers, JSON)
+        found = await siblings(self._clerk(request.by), key, timeout)
         own = row_document(Listed(key=key, version=found.row.version, value=found.row.value))
         copies = [
             row_document(copy) | ({"deletion": True} if copy.is_deletion else {})
@@ -58,23 +58,23 @@ class SiblingHandlers:
         ]
         return json_reply({"own": own, "copies": copies, "seen": found.seen})
 
-    async def put(self, asked: RequestContext) -> Reply:
+    async def put(self, request: RequestContext) -> Reply:
         """Handle `PUT /copies/{key}?seen=`: replace the value and its siblings with one value."""
-        key, seen, timeout = _merge_of(asked)
-        value, _ = await value_of(asked)
-        return _merged(*await merge_seen(self._clerk(asked.by), key, value, seen, timeout))
+        key, seen, timeout = _merge_of(request)
+        value, _ = await value_of(request)
+        return _merged(*await merge_seen(self._clerk(request.by), key, value, seen, timeout))
 
-    async def delete(self, asked: RequestContext) -> Reply:
+    async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /copies/{key}?seen=`: delete the siblings and keep the key's value."""
-        key, seen, timeout = _merge_of(asked)
+        key, seen, timeout = _merge_of(request)
         # The body is unused, but a malformed one must fail the request.
-        await asked.body.read(JSON_BODY_BYTES_MAX)
-        return _merged(*await merge_seen(self._clerk(asked.by), key, None, seen, timeout))
+        await request.body.read(JSON_BODY_BYTES_MAX)
+        return _merged(*await merge_seen(self._clerk(request.by), key, None, seen, timeout))
 
 
-def _merge_of(asked: RequestContext) -> tuple[bytes, str, float]:
-    key, query = key_of(asked.rest), query_of(asked.query, "seen", "timeout")
-    negotiate_media_type(asked.headers, JSON)
+def _merge_of(request: RequestContext) -> tuple[bytes, str, float]:
+    key, query = key_of(request.rest), query_of(request.query, "seen", "timeout")
+    negotiate_media_type(request.headers, JSON)
     if "seen" not in query:
         raise BadRequest(_NOT_SEEN)
     return key, text_of(query["seen"], "seen"), timeout_of(query)

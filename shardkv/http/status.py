@@ -25,7 +25,7 @@ def health_document(
 ) -> dict[str, Any]:
     """Return the body of `/health` and `/readyz`. `warnings` do not affect readiness."""
     reasons = reasons_not_ready(status, owed, well)
-    deserted = [f"group {one.gid} has no leader" for one in leaderless_replicas(status, well)]
+    leaderless = [f"group {one.gid} has no leader" for one in leaderless_replicas(status, well)]
     former = [
         f"this node still has a replica of the former group {replica.gid}; delete it with "
         f"`shardkv ctl retire {replica.gid} {status.node} --cluster ID`"
@@ -36,7 +36,7 @@ def health_document(
         "status": "unhealthy" if reasons else "healthy",
         "node": status.node,
         "reasons": reasons,
-        "warnings": [*warnings, *deserted, *former],
+        "warnings": [*warnings, *leaderless, *former],
     }
 
 
@@ -126,17 +126,17 @@ class StatusHandlers:
         self._metrics = metrics
         self._warnings = warnings
 
-    async def status(self, asked: RequestContext) -> Reply:
-        query_of(asked.query)
+    async def status(self, request: RequestContext) -> Reply:
+        query_of(request.query)
         node = self._running()
         if node is None:
             return json_reply(status_document(self._status()))
         return json_reply(status_document(self._status(), node.owed(), node.well()))
 
-    async def health(self, asked: RequestContext) -> Reply:
-        query_of(asked.query)
+    async def health(self, request: RequestContext) -> Reply:
+        query_of(request.query)
         node, status = self._running(), self._status()
-        warnings = self._warnings(asked.by.user.operates)
+        warnings = self._warnings(request.by.user.operates)
         if node is None:
             document = health_document(status, warnings)
         else:
@@ -144,25 +144,25 @@ class StatusHandlers:
             document = health_document(status, warnings, node.owed(), node.well())
         code = 503 if document["reasons"] else 200
         # An unauthenticated probe gets no details.
-        if not is_allowed(AccessRule.USER, asked.by.user):
+        if not is_allowed(AccessRule.USER, request.by.user):
             document |= {"reasons": [], "warnings": []}
         return json_reply(document, code)
 
-    async def alive(self, asked: RequestContext) -> Reply:
-        query_of(asked.query)
+    async def alive(self, request: RequestContext) -> Reply:
+        query_of(request.query)
         return text_reply(b"alive\n")
 
-    async def metrics(self, asked: RequestContext) -> Reply:
-        query_of(asked.query)
+    async def metrics(self, request: RequestContext) -> Reply:
+        query_of(request.query)
         return Reply(200, await self._metrics(), ((b"content-type", MEDIA_TYPE.encode()),))
 
-    async def cluster(self, asked: RequestContext) -> Reply:
-        query_of(asked.query)
+    async def cluster(self, request: RequestContext) -> Reply:
+        query_of(request.query)
         return json_reply(await self._watching().document())
 
-    async def events(self, asked: RequestContext) -> StreamingReply:
-        query_of(asked.query)
-        raw = header(asked.headers, b"last-event-id") or b"0"
+    async def events(self, request: RequestContext) -> StreamingReply:
+        query_of(request.query)
+        raw = header(request.headers, b"last-event-id") or b"0"
         if not _NUMBER.fullmatch(raw):
             raise BadRequest("Last-Event-ID must be an event number")
         watching = self._watching()
@@ -176,6 +176,6 @@ class StatusHandlers:
             )
         return StreamingReply(EVENT_STREAM, watching.stream(int(raw)), lambda: None)
 
-    async def past(self, asked: RequestContext) -> Reply:
-        query_of(asked.query)
+    async def past(self, request: RequestContext) -> Reply:
+        query_of(request.query)
         return json_reply(await self._history().document())

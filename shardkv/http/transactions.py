@@ -135,15 +135,15 @@ class TransactionHandlers:
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
 
-    async def batch(self, asked: RequestContext) -> Reply:
+    async def batch(self, request: RequestContext) -> Reply:
         """Handle `POST /batch`: write any set of keys atomically."""
-        timeout = timeout_of(query_of(asked.query, "timeout"))
-        name = parse_idempotency_key(asked.headers)
-        negotiate_media_type(asked.headers, JSON)
-        expect_json(asked.headers)
-        operations = operations_of(await asked.body.read(BATCH_BODY_BYTES_MAX))
-        clerk = self._clerk(asked.by)
-        session = session_of(clerk, asked.headers)
+        timeout = timeout_of(query_of(request.query, "timeout"))
+        name = parse_idempotency_key(request.headers)
+        negotiate_media_type(request.headers, JSON)
+        expect_json(request.headers)
+        operations = operations_of(await request.body.read(BATCH_BODY_BYTES_MAX))
+        clerk = self._clerk(request.by)
+        session = session_of(clerk, request.headers)
         deadline = Deadline(timeout)
         with session_token_on_errors(session):
             once = None if name is None else await name.token(clerk, operations, timeout)
@@ -152,50 +152,50 @@ class TransactionHandlers:
             )
         return with_session_token(json_reply({"versions": versions}), session)
 
-    async def txn(self, asked: RequestContext) -> Reply:
+    async def txn(self, request: RequestContext) -> Reply:
         """Handle `POST /txn`: apply all writes if all checks pass, and none otherwise."""
-        timeout = _timeout_of(asked)
+        timeout = _timeout_of(request)
         fields = json_of(
-            await asked.body.read(BATCH_BODY_BYTES_MAX), {"if": _checks, "then": _writes}
+            await request.body.read(BATCH_BODY_BYTES_MAX), {"if": _checks, "then": _writes}
         )
         checks, writes = fields.get("if", ()), fields.get("then", ())
-        clerk = self._clerk(asked.by)
-        session = session_of(clerk, asked.headers)
+        clerk = self._clerk(request.by)
+        session = session_of(clerk, request.headers)
         with session_token_on_errors(session):
             done = await clerk.txn(checks, writes, session=session, timeout=timeout)
         return with_session_token(
             json_reply({"versions": done.versions, "numbers": done.numbers}), session
         )
 
-    async def add(self, asked: RequestContext) -> Reply:
+    async def add(self, request: RequestContext) -> Reply:
         """Handle `POST /add`: add a number to the key's numeric value."""
-        timeout = _timeout_of(asked)
+        timeout = _timeout_of(request)
         known = {**KEY_FIELDS, "number": _signed, "ttl": json_ttl}
-        fields = json_of(await asked.body.read(JSON_BODY_BYTES_MAX), known)
+        fields = json_of(await request.body.read(JSON_BODY_BYTES_MAX), known)
         key, number = bytes_from_field(fields, "key"), fields.get("number", 1)
-        clerk = self._clerk(asked.by)
-        session = session_of(clerk, asked.headers)
+        clerk = self._clerk(request.by)
+        session = session_of(clerk, request.headers)
         with session_token_on_errors(session):
             one = Add(key, number, ttl=fields.get("ttl"))
             done = await clerk.txn((), [one], session=session, timeout=timeout)
         (total,), (version,) = done.numbers, done.versions
         return with_session_token(json_reply({"number": total, "version": version}), session)
 
-    async def snapshot(self, asked: RequestContext) -> Reply:
+    async def snapshot(self, request: RequestContext) -> Reply:
         """Handle `POST /snapshot`: read several keys at a single point in time."""
-        timeout = _timeout_of(asked)
-        fields = json_of(await asked.body.read(BATCH_BODY_BYTES_MAX), {"keys": json_keys}, "keys")
-        rows = await self._clerk(asked.by).snapshot(fields["keys"], timeout=timeout)
-        await asked.by.still()
+        timeout = _timeout_of(request)
+        fields = json_of(await request.body.read(BATCH_BODY_BYTES_MAX), {"keys": json_keys}, "keys")
+        rows = await self._clerk(request.by).snapshot(fields["keys"], timeout=timeout)
+        await request.by.still()
         shown = [row_document(Listed(key, row.version, row.value)) for key, row in rows.items()]
         return json_reply({"keys": shown})
 
 
-def _timeout_of(asked: RequestContext) -> float:
+def _timeout_of(request: RequestContext) -> float:
     """Validate the request's media types, and return its timeout in seconds."""
-    timeout = timeout_of(query_of(asked.query, "timeout"))
-    negotiate_media_type(asked.headers, JSON)
-    expect_json(asked.headers)
+    timeout = timeout_of(query_of(request.query, "timeout"))
+    negotiate_media_type(request.headers, JSON)
+    expect_json(request.headers)
     return timeout
 
 

@@ -52,47 +52,47 @@ class TtlHandlers:
     def __init__(self, clerk: ClerkOf) -> None:
         self._clerk = clerk
 
-    async def get(self, asked: RequestContext) -> Reply:
+    async def get(self, request: RequestContext) -> Reply:
         """Return the remaining TTL in seconds, or null if the key does not expire."""
-        key, timeout = _key_of(asked)
-        life = await self._clerk(asked.by).life(key, timeout=timeout)
-        if not life.version:
+        key, timeout = _key_of(request)
+        ttl_result = await self._clerk(request.by).get_ttl(key, timeout=timeout)
+        if not ttl_result.version:
             raise Problem(404, "key-not-found", ABSENT)
-        return _ttl_reply(None if life.left_ms is None else life.left_ms / 1000)
+        return _ttl_reply(None if ttl_result.left_ms is None else ttl_result.left_ms / 1000)
 
-    async def put(self, asked: RequestContext) -> Reply:
+    async def put(self, request: RequestContext) -> Reply:
         """Set the key's TTL, replacing any existing TTL."""
-        key, timeout = _key_of(asked)
-        expect_json(asked.headers)
-        fields = json_of(await asked.body.read(JSON_BODY_BYTES_MAX), {"ttl": json_new_ttl}, "ttl")
+        key, timeout = _key_of(request)
+        expect_json(request.headers)
+        fields = json_of(await request.body.read(JSON_BODY_BYTES_MAX), {"ttl": json_new_ttl}, "ttl")
         ttl: float = fields["ttl"]
-        if not await self._clerk(asked.by).expire(key, ttl, timeout=timeout):
+        if not await self._clerk(request.by).expire(key, ttl, timeout=timeout):
             raise Problem(404, "key-not-found", ABSENT)
         return _ttl_reply(ttl)
 
-    async def delete(self, asked: RequestContext) -> Reply:
+    async def delete(self, request: RequestContext) -> Reply:
         """Remove the key's TTL."""
-        key, timeout = _key_of(asked)
+        key, timeout = _key_of(request)
         # The body is unused, but a malformed one must fail the request.
-        await asked.body.read(JSON_BODY_BYTES_MAX)
-        if not await self._clerk(asked.by).persist(key, timeout=timeout):
+        await request.body.read(JSON_BODY_BYTES_MAX)
+        if not await self._clerk(request.by).persist(key, timeout=timeout):
             raise Problem(404, "key-not-found", ABSENT)
         return _ttl_reply(None)
 
-    async def renew(self, asked: RequestContext) -> Reply:
+    async def renew(self, request: RequestContext) -> Reply:
         """Reset the TTL of each key to its full duration."""
-        timeout = timeout_of(query_of(asked.query, "timeout"))
-        negotiate_media_type(asked.headers, JSON)
-        expect_json(asked.headers)
-        fields = json_of(await asked.body.read(BATCH_BODY_BYTES_MAX), {"keys": _keys}, "keys")
+        timeout = timeout_of(query_of(request.query, "timeout"))
+        negotiate_media_type(request.headers, JSON)
+        expect_json(request.headers)
+        fields = json_of(await request.body.read(BATCH_BODY_BYTES_MAX), {"keys": _keys}, "keys")
         keys: dict[bytes, Version] = fields["keys"]
-        gone = frozenset(await self._clerk(asked.by).renew(keys, timeout=timeout))
+        gone = frozenset(await self._clerk(request.by).renew(keys, timeout=timeout))
         return json_reply({"gone": [at for at, key in enumerate(keys) if key in gone]})
 
 
-def _key_of(asked: RequestContext) -> tuple[bytes, float]:
-    key, timeout = key_of(asked.rest), timeout_of(query_of(asked.query, "timeout"))
-    negotiate_media_type(asked.headers, JSON)
+def _key_of(request: RequestContext) -> tuple[bytes, float]:
+    key, timeout = key_of(request.rest), timeout_of(query_of(request.query, "timeout"))
+    negotiate_media_type(request.headers, JSON)
     return key, timeout
 
 

@@ -23,16 +23,16 @@ class UsageHandlers:
         self._clerk = clerk
         self._scans = 0
 
-    async def usage(self, asked: RequestContext) -> Reply:
-        query = query_of(asked.query, "prefix", "delimiter", "depth", "limit", "timeout")
-        store = self._clerk(asked.by)
+    async def usage(self, request: RequestContext) -> Reply:
+        query = query_of(request.query, "prefix", "delimiter", "depth", "limit", "timeout")
+        store = self._clerk(request.by)
         if self._scans >= SCANS_MAX:
             detail = f"this node is already running {SCANS_MAX} size scans; retry later"
             raise Problem(429, "overloaded", detail, retry_after())
         self._scans += 1
         try:
             # A scan can be long, so it ends when its client disconnects or loses its permission.
-            async with asked.body.staying(), asked.by.waiting():
+            async with request.body.staying(), request.by.waiting():
                 report = await store.usage(
                     query.get("prefix", b""),
                     delimiter=query.get("delimiter", b"/"),
@@ -44,10 +44,10 @@ class UsageHandlers:
             self._scans -= 1
         return json_reply(usage_document(report, bytes_field))
 
-    async def hot(self, asked: RequestContext) -> Reply:
-        query = query_of(asked.query, "prefix", "limit", "timeout")
-        async with asked.by.waiting():
-            report = await self._clerk(asked.by).hot(
+    async def hot(self, request: RequestContext) -> Reply:
+        query = query_of(request.query, "prefix", "limit", "timeout")
+        async with request.by.waiting():
+            report = await self._clerk(request.by).hot(
                 query.get("prefix", b""),
                 limit=query_integer(query, "limit", LIMIT_DEFAULT, 0, LIMIT_MAX),
                 timeout=timeout_of(query),

@@ -47,7 +47,7 @@ async def what_to_propose(
     number: ConfigNumber,
     unsettled: Unsettled,
     feed: ConfigFeed,
-    stands_at: Callable[[GroupId], Awaitable[int]],
+    at_config: Callable[[GroupId], Awaitable[int]],
 ) -> Abandoned | None:
     """Return the `Abandoned` command to propose, or None if the caller must retry later.
 
@@ -57,7 +57,7 @@ async def what_to_propose(
         gid: This group's ID.
         number: The number of this group's current configuration.
         unsettled: This group's incoming and outgoing shards.
-        stands_at: Queries another group for the number of the configuration that it has applied.
+        at_config: Queries another group for the number of the configuration that it has applied.
             Returns 0 if the group does not respond.
     """
     config = await _giving_up(number, unsettled, feed)
@@ -73,7 +73,7 @@ async def what_to_propose(
             return None
         owners[owner] = None
     for owner in owners:
-        if owner not in (gid, NO_GROUP) and await stands_at(owner) < number:
+        if owner not in (gid, NO_GROUP) and await at_config(owner) < number:
             return None
     return Abandoned(encode_config(config), arriving=True)
 

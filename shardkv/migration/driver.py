@@ -496,17 +496,17 @@ class MigrationDriver:
         if chunk.level <= self._server.machine.level:
             return True
         levels = self._server.levels
-        trouble = "this replica cannot raise the feature level"
+        failure = "this replica cannot raise the feature level"
         if levels is not None:
-            trouble = await levels.reach(chunk.level, is_known=True)
-        if trouble and trouble != self._held_up:  # log once, not for every shard and retry
+            failure = await levels.reach(chunk.level, is_known=True)
+        if failure and failure != self._held_up:  # log once, not for every shard and retry
             log.warning(
                 "group %d cannot accept incoming shards yet because their rows require "
                 "feature level %d: %s",
-                self._server.gid, chunk.level, trouble,
+                self._server.gid, chunk.level, failure,
             )  # fmt: skip
-        self._held_up = trouble
-        return not trouble
+        self._held_up = failure
+        return not failure
 
     async def _freeze_or_restart(self, freeze: Freeze) -> Freeze | Restart:
         """Return `freeze` if the destination is pulling this transfer, and otherwise a `Restart`.
@@ -518,10 +518,10 @@ class MigrationDriver:
         """
         to = self._server.machine.record(freeze.shard).peer
         for _ in range(len(self._feed.members(to)) + 1):  # the known leader, then each member
-            stands = await self._peers.settled(to, freeze.shard, freeze.number)
+            settled = await self._peers.settled(to, freeze.shard, freeze.number)
             if (
-                stands is not None
-                and stands.copy_id == freeze.copy_id
+                settled is not None
+                and settled.copy_id == freeze.copy_id
                 and self._peers.has_leader(to)
             ):
                 return freeze
@@ -586,8 +586,8 @@ class MigrationDriver:
 
     async def _applied_config_of(self, gid: GroupId) -> int:
         """Return the number of the configuration that a group has applied, or 0 without a reply."""
-        stands = await self._peers.settled(gid, ShardId(0), ConfigNumber(1))
-        return 0 if stands is None else stands.config_number
+        settled = await self._peers.settled(gid, ShardId(0), ConfigNumber(1))
+        return 0 if settled is None else settled.config_number
 
     # Progress reporting
 

@@ -35,13 +35,13 @@ from shardkv.protocol import admin
 from shardkv.protocol.admin import (
     AGE_MS_MAX,
     SUPERSEDED,
-    AskStanding,
     ChangeMembers,
     CreateGroup,
     CreateReplica,
     Done,
     GroupCreated,
     MembersChanging,
+    MembershipQuery,
     MembershipStatus,
     MemberStatus,
     NodeStatus,
@@ -111,7 +111,7 @@ class AdminService:
         transport.serve(admin.CREATE_REPLICA, rpc_handler(CreateReplica, self.create_replica))
         transport.serve(admin.CHANGE_MEMBERS, rpc_handler(ChangeMembers, self.change_members))
         transport.serve(admin.TRANSFER, rpc_handler(Transfer, self.transfer))
-        transport.serve(admin.STANDING, rpc_handler(AskStanding, self.standing))
+        transport.serve(admin.MEMBERSHIP_STATUS, rpc_handler(MembershipQuery, self.standing))
 
     async def status(self, _: Nothing) -> NodeStatus:
         """Return the node's status from local state only."""
@@ -247,10 +247,10 @@ class AdminService:
         staying = [member.id for member in voters if member.id not in remove]
         if not staying or (len(staying) == len(voters) and not adding):
             return  # the voters do not change, or another check rejects the change
-        lived_since = asyncio.get_running_loop().time() - core.config.election_seconds_max
+        active_since = asyncio.get_running_loop().time() - core.config.election_seconds_max
         heard = {replica.id: True}  # possibly live replica -> whether it has responded in this term
         for id, progress in core.progress.items():
-            if progress.heard >= lived_since and not progress.lost:
+            if progress.heard >= active_since and not progress.lost:
                 heard[id] = progress.token > 0
         count = len(staying) + adding
         reason = quorum_risk(count, sum(heard.get(id, False) for id in staying) + adding)
@@ -298,13 +298,13 @@ class AdminService:
             await asyncio.sleep(POLL_SECONDS)
         return Done()
 
-    async def standing(self, question: AskStanding) -> MembershipStatus:
+    async def standing(self, question: MembershipQuery) -> MembershipStatus:
         """Return a replica's status in the committed membership.
 
         "removed" is permanent, because replica IDs are never reused.
         """
         replica = self._replica(question.gid, question.uuid)
-        return MembershipStatus(standing_of(ReplicaId(question.replica), replica))
+        return MembershipStatus(membership_of(ReplicaId(question.replica), replica))
 
     def _for_this_incarnation(self, boot: int) -> None:
         if boot != self._boot:
@@ -353,7 +353,7 @@ class AdminService:
         )
 
 
-def standing_of(id: ReplicaId, replica: Replica) -> str:
+def membership_of(id: ReplicaId, replica: Replica) -> str:
     """Return the `MembershipStatus` value for `id` in `replica`'s committed membership.
 
     Only a committed membership counts, because an uncommitted addition or removal may be rolled

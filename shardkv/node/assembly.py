@@ -93,7 +93,7 @@ class _Group(NamedTuple):
     sessions: SessionExpiry
 
     async def close(self) -> None:
-        self.server.keeper.close()
+        self.server.key_expirer.close()
         closing = [
             part.close() for part in (self.migration, self.settling, self.files, self.sessions)
         ]
@@ -142,8 +142,8 @@ class GroupServices:
         )
         self.service = StoreService(transport, services := services or NodeServices())
         self.reads = ReadService(transport, self.service, lambda: self.feed.view, self.page)
-        self.news = ChangeFeedService(transport, self.service)
-        self.queues = QueueService(transport, self.news)
+        self.change_feed = ChangeFeedService(transport, self.service)
+        self.queues = QueueService(transport, self.change_feed)
         self.usage = UsageService(transport, self.service)
         self.shard_sizes = ShardSizes(self.service)
         owners = SessionOwners(transport, self.service.groups, lambda: self.feed.view)
@@ -158,16 +158,16 @@ class GroupServices:
         self._closed = False
         self._sign: asyncio.Task[None] | None = None  # writes the format marker
         self._signed_level = LEVEL_WITHOUT_SIGN
-        self._errands: ControlOperations | None = None
+        self._control_operations: ControlOperations | None = None
         self._cleaner: Clerk | None = None
-        self.keeper: HintedWriteQueue | None = None
-        host.watch_disk(services.roomy)
+        self.hint_queue: HintedWriteQueue | None = None
+        host.watch_disk(services.has_disk_space)
         self._services = services
         self._rng = rng
         self._routing = routing or SlotRouting(nshards)
         self._new_machine = new_machine
         self._reporter = Registrar(host, self.feed, self.client, addresses)
-        self._signpost = ControllerRedirect(self.client, Address(addresses.client))
+        self._redirect = ControllerRedirect(self.client, Address(addresses.client))
         self._addresses = addresses
         if (book := book_of(transport)) is not None:
             book.fallback = self._nodes_at
@@ -195,7 +195,7 @@ class GroupServices:
         """
         records = self.host.records()
         if CONTROLLER not in [record.gid for record in records]:
-            self._signpost.serve(self.transport)
+            self._redirect.serve(self.transport)
         for record in records:
             await self.start(record.gid)
         self.backups.serve(self.transport)
@@ -226,7 +226,7 @@ class GroupServices:
             machine,
             self.feed,
             self._routing,
-            roomy=lambda: services.roomy() and host.has_room(gid),
+            has_disk_space=lambda: services.has_disk_space() and host.has_room(gid),
             levels=FeatureLevelUpgrader(replica, rsm, machine, self.cluster_level),
             services=services,
         )
@@ -268,7 +268,7 @@ class GroupServices:
             disk: Storage that syncs every write.
             prefixes: The key prefixes that accept hinted writes.
         """
-        self.keeper = HintedWriteQueue(
+        self.hint_queue = HintedWriteQueue(
             str(self.host.node),
             prefixes,
             disk=disk,
@@ -290,19 +290,19 @@ class GroupServices:
             routing=self._routing,
             rng=self._rng,
             wall_ms=wall_ms,
-            roomy=self._services.roomy,
+            has_disk_space=self._services.has_disk_space,
         )
-        self.keeper.open()
-        HintedHandoffService(self.keeper).serve(self.transport)
-        return self.keeper
+        self.hint_queue.open()
+        HintedHandoffService(self.hint_queue).serve(self.transport)
+        return self.hint_queue
 
     def _settle_by(self) -> ControlOperations:
         """Return the client that resolves abandoned transactions, creating it on first use."""
-        if self._errands is None:
-            self._errands = ControlOperations(
+        if self._control_operations is None:
+            self._control_operations = ControlOperations(
                 self.transport, self.client, rng=self._rng, routing=self._routing
             )
-        return self._errands
+        return self._control_operations
 
     def _clean_by(self) -> Clerk:
         """Return the client for file records and garbage collection, created on first use."""
@@ -341,10 +341,10 @@ class GroupServices:
         if self.host.replicas.get(gid) is replica:  # otherwise it was replaced in the meantime
             await self.host.drop_replica(gid)
 
-    async def rebirth(self, gid: GroupId, uuid: GroupUuid) -> None:
+    async def recreate_group(self, gid: GroupId, uuid: GroupUuid) -> None:
         """See `shardkv.recovery.service.Groups`."""
         await self._stop(gid)
-        await self.host.rebirth(gid, uuid)
+        await self.host.recreate_group(gid, uuid)
         await self.start(gid)
 
     async def redirect_controller_calls(self) -> None:
@@ -357,7 +357,7 @@ class GroupServices:
             controller, self.controller = self.controller, None
             self._controller_rsm = None
             await controller.close()
-            self._signpost.serve(self.transport)
+            self._redirect.serve(self.transport)
         group = self.groups.pop(gid, None)
         self.service.groups.pop(gid, None)
         if group is not None:
@@ -371,10 +371,10 @@ class GroupServices:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SIGN_SECONDS):
                     await self._sign
-        if self.keeper is not None:
-            await self.keeper.close()
+        if self.hint_queue is not None:
+            await self.hint_queue.close()
         self.backups.close()
-        self.news.close()
+        self.change_feed.close()
         await asyncio.gather(
             self._reporter.close(),
             self.shard_sizes.close(),
@@ -383,8 +383,8 @@ class GroupServices:
             self.feed.close(),
             *[group.close() for group in self.groups.values()],
         )
-        if self._errands is not None:
-            await self._errands.close()
+        if self._control_operations is not None:
+            await self._control_operations.close()
         if self._cleaner is not None:
             await self._cleaner.close()
         if self.controller is not None:
@@ -423,7 +423,7 @@ class GroupServices:
             raise ReplicaStopped(f"no replica of group {gid} is running on this node")
         await rsm.read()
 
-    def stands_at(self, gid: GroupId) -> int:
+    def at_config(self, gid: GroupId) -> int:
         """Return the latest configuration number of a group or of the controller (gid 0)."""
         if gid == CONTROLLER and self._controller_rsm is not None:
             machine = self._controller_rsm.machine
@@ -431,14 +431,14 @@ class GroupServices:
             return machine.view.config.number
         return self.config_number(gid)
 
-    async def stands(self, gid: GroupId, *, whole: bool) -> ShardStates | None:
+    async def shard_states(self, gid: GroupId, *, whole: bool) -> ShardStates | None:
         """See `shardkv.recovery.service.Groups`."""
         replica = self.host.replicas.get(gid)
         if replica is None:
             return None
         named = (str(self.host.node), int(gid), replica.record.uuid)
         if gid == CONTROLLER:
-            number = self.stands_at(gid)
+            number = self.at_config(gid)
             if whole:
                 machine = await replay_log(replica, ControllerMachine(self.nshards))
                 number = machine.view.config.number

@@ -42,11 +42,11 @@ async def find_duplicate(
     transport: Transport, node: str, boot: int, addresses: Iterable[str]
 ) -> NodeStatus | None:
     """Return the status of another process with this node's name at one of `addresses`, or None."""
-    asked = [
+    requests = [
         ask(transport, address, admin.STATUS, NodeStatus, seconds=ASK_SECONDS)
         for address in addresses
     ]
-    for status in await asyncio.gather(*asked):
+    for status in await asyncio.gather(*requests):
         if status is not None and status.node == node and status.boot != boot:
             return status
     return None
@@ -90,7 +90,7 @@ class DuplicateNodeDetector:
         self._uptime = uptime
         self._end = end
         self._elsewhere = ""  # the last foreign address registered under this node's name
-        self._told_at = float("-inf")
+        self._reported_at = float("-inf")
         self.warnings: tuple[str, ...] = ()
         """The warning for `/health` while a duplicate is running."""
         self._task: asyncio.Task[None] | None = None
@@ -131,6 +131,6 @@ class DuplicateNodeDetector:
         )
         self.warnings = (f"{text}: stop it, because both processes vote as {self._node}",)
         now = asyncio.get_running_loop().time()
-        if now - self._told_at > REPEAT_SECONDS:
-            self._told_at = now
+        if now - self._reported_at > REPEAT_SECONDS:
+            self._reported_at = now
             log.error("%s; it was started later and must be stopped", text)

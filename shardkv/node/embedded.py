@@ -209,8 +209,10 @@ async def _opened(directory: Path, shards: int | None, timeout: float) -> AsyncI
             closing.push_async_callback(databases.close)
             nshards = await _count_shards(directory, settings, databases, shards)
             clock = asyncio.get_running_loop().time
-            roomy = ReopenReserve(directory, lambda: disk_usage(directory), clock)
-            storage = _Storage(identity, databases.log_store, databases.data_disk, nshards, roomy)
+            has_disk_space = ReopenReserve(directory, lambda: disk_usage(directory), clock)
+            storage = _Storage(
+                identity, databases.log_store, databases.data_disk, nshards, has_disk_space
+            )
             clerk = await _start(storage, timeout, end, closing)
             assert end.host is not None
             compactor = Compactor.of(end.host, databases)
@@ -229,7 +231,7 @@ class _Storage(NamedTuple):
     log_store: LogStore
     data_disk: Disk
     nshards: int
-    roomy: Callable[[], bool] = always
+    has_disk_space: Callable[[], bool] = always
     """Returns whether there is enough free space for writes."""
     compaction: CompactionConfig = CompactionConfig()
 
@@ -244,15 +246,15 @@ async def _start(
     closing.callback(host.stop, "the store was closed")
     closing.push_async_callback(transport.close)
     await _found_groups(host)
-    assembly = _assembly(storage.roomy, host, transport, nshards, rng)
+    assembly = _assembly(storage.has_disk_space, host, transport, nshards, rng)
     closing.push_async_callback(assembly.close)
     await assembly.open()
     await _join(assembly, host, transport.address)
     group = assembly.groups[GROUP]
     await _raise_level(group.server)
-    closing.push_async_callback(group.server.keeper.say)
+    closing.push_async_callback(group.server.key_expirer.say)
     closing.push_async_callback(group.sessions.say)
-    await group.server.keeper.end_all(END_SECONDS)
+    await group.server.key_expirer.end_all(END_SECONDS)
     await group.sessions.forget_all()
     clerk = end.clerk = Clerk(
         transport, assembly.client, rng=rng, timeout=timeout, cluster=identity.cluster
@@ -301,12 +303,15 @@ def _reporting_damage() -> Iterator[None]:
 
 
 async def _count_shards(
-    directory: Path, settings: Settings, databases: node_directory.NodeDatabases, wished: int | None
+    directory: Path,
+    settings: Settings,
+    databases: node_directory.NodeDatabases,
+    requested: int | None,
 ) -> int:
-    """Return the store's number of shards. Raise `InvalidArgument` if it differs from `wished`."""
+    """Return the store's number of shards. Raise `InvalidArgument` if it is not `requested`."""
     log_store, data_disk = databases.log_store, databases.data_disk
     counted = await shard_count.count(directory, settings, log_store, data_disk)
-    _check_shards(directory, wished, counted.nshards)
+    _check_shards(directory, requested, counted.nshards)
     if not counted.certain:  # there is no other node to confirm it
         shard_count.remember(directory, counted.nshards)
     return counted.nshards
@@ -319,7 +324,7 @@ def _host(storage: _Storage, transport: InprocTransport, rng: Random) -> Host:
         address=transport.address,
         log_store=storage.log_store,
         data_disk=storage.data_disk,
-        courier=FrameSender(lambda to, bulk: transport.channel(Address(to), bulk=bulk), codec),
+        sender=FrameSender(lambda to, bulk: transport.channel(Address(to), bulk=bulk), codec),
         codec=codec,
         config=RaftConfig(),
         rng=rng,
@@ -340,7 +345,11 @@ async def _found_groups(host: Host) -> None:
 
 
 def _assembly(
-    roomy: Callable[[], bool], host: Host, transport: InprocTransport, nshards: int, rng: Random
+    has_disk_space: Callable[[], bool],
+    host: Host,
+    transport: InprocTransport,
+    nshards: int,
+    rng: Random,
 ) -> GroupServices:
     address = transport.address
     return GroupServices(
@@ -351,15 +360,15 @@ def _assembly(
         endpoints=[address],
         rng=rng,
         services=NodeServices(
-            roomy=roomy,
+            has_disk_space=has_disk_space,
             wall=lambda: time.time_ns() // 1_000_000,
         ),
     )
 
 
-def _check_shards(directory: Path, wished: int | None, nshards: int | None) -> None:
-    if None not in (wished, nshards) and wished != nshards:
-        raise InvalidArgument(f"{directory} was created with {nshards} shards, not {wished}")
+def _check_shards(directory: Path, requested: int | None, nshards: int | None) -> None:
+    if None not in (requested, nshards) and requested != nshards:
+        raise InvalidArgument(f"{directory} was created with {nshards} shards, not {requested}")
 
 
 async def _raise_level(server: GroupServer) -> None:
@@ -371,8 +380,8 @@ async def _raise_level(server: GroupServer) -> None:
     assert server.levels is not None
     loop = asyncio.get_running_loop()
     deadline = loop.time() + END_SECONDS
-    while (trouble := await server.levels.reach(NEWEST_FORMAT)) and loop.time() < deadline:
-        log.debug("the store is not at the newest feature level yet: %s", trouble)
+    while (failure := await server.levels.reach(NEWEST_FORMAT)) and loop.time() < deadline:
+        log.debug("the store is not at the newest feature level yet: %s", failure)
         await asyncio.sleep(LEVEL_POLL_SECONDS)
 
 

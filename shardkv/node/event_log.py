@@ -41,7 +41,7 @@ from shardkv.healing.planner import NodeView
 from shardkv.protocol import admin
 from shardkv.protocol.admin import Done, Nothing, rpc_handler
 from shardkv.protocol.data_directories import NodeLocation
-from shardkv.protocol.events import EVENTS, NEWS, Events, NodeEvent, RecentEvents
+from shardkv.protocol.events import EVENTS, RECENT_EVENTS, Events, NodeEvent, RecentEvents
 
 log = logging.getLogger("shardkv.noticing")
 
@@ -79,7 +79,7 @@ class EventRecorder:
     """Maintains a node's event log from `start` until `close`.
 
     Args:
-        judge: Called when the node's readiness may have changed.
+        check_readiness: Called when the node's readiness may have changed.
         keep: Persists the whole log after a change. If it returns False, it is called again later.
     """
 
@@ -88,7 +88,7 @@ class EventRecorder:
         around: RecorderContext,
         events: EventLog,
         *,
-        judge: Callable[[], Awaitable[None]],
+        check_readiness: Callable[[], Awaitable[None]],
         keep: Callable[[Sequence[Mapping[str, Any]]], bool] = lambda _: True,
     ) -> None:
         self.events = events
@@ -97,27 +97,27 @@ class EventRecorder:
         self.survey: Survey | None = None
         """The result of the last poll of all nodes, while a group has no leader."""
         self._around = around
-        self._judge, self._keep = judge, keep
+        self._check_readiness, self._keep = check_readiness, keep
         self._loop = asyncio.get_running_loop()
         self._local: dict[int, LocalGroupView] = {}
         self._condition: tuple[object, ...] = ()
         self._ways: dict[str, NodeCondition] = {}
         self._leaderless_since: float | None = None
-        self._asked_at = float("-inf")
+        self._requested_at = float("-inf")
         self._kept = events.last
         self._task: asyncio.Task[None] | None = None
 
     def serve(self) -> None:
         """Register the RPCs that receive events from the controller and list them."""
 
-        async def news(told: RecentEvents) -> Done:
-            self._note(told.notices)
+        async def receive_events(recent: RecentEvents) -> Done:
+            self._note(recent.notices)
             return Done()
 
         async def events(_: Nothing) -> Events:
             return Events(tuple(map(_text, self.events.after(0))))
 
-        self._around.transport.serve(NEWS, rpc_handler(RecentEvents, news))
+        self._around.transport.serve(RECENT_EVENTS, rpc_handler(RecentEvents, receive_events))
         self._around.transport.serve(EVENTS, rpc_handler(Nothing, events))
 
     def start(self) -> None:
@@ -129,7 +129,7 @@ class EventRecorder:
     async def _run(self) -> None:
         while True:
             if self._check_local_state():
-                await self._judge()
+                await self._check_readiness()
             await self._poll_cluster()
             if self._leaderless_since is not None:
                 await self._poll_node_health(self._leaderless_since)
@@ -156,8 +156,8 @@ class EventRecorder:
             leaderless = not self._local[gid].leader
             condition.append((gid, leaderless, replica.stopped_because, current))
         if self._local != before:
-            news = [one for gid, one in self._local.items() if before.get(gid) != one]
-            self.events.add(local_events(around.node, news, 0, before), around.when(0.0))
+            receive_events = [one for gid, one in self._local.items() if before.get(gid) != one]
+            self.events.add(local_events(around.node, receive_events, 0, before), around.when(0.0))
         if self._condition[:1] != (number,):
             self.events.add(local_events(around.node, (), number), around.when(0.0))
         if any(not one.leader and not one.stopped for one in self._local.values()):
@@ -180,7 +180,7 @@ class EventRecorder:
             if 0 < node.silent_seconds < SILENT_SECONDS:
                 continue
             before = self._ways.get(node.node)
-            way = NodeCondition(node.silent_seconds > 0, not node.roomy, not node.quick)
+            way = NodeCondition(node.silent_seconds > 0, not node.has_disk_space, not node.quick)
             if way.silent and before is not None:
                 way = before._replace(silent=True)
             self._ways[node.node] = way
@@ -197,7 +197,7 @@ class EventRecorder:
 
     async def _tell(self, to: Address, body: bytes) -> None:
         try:
-            await self._around.transport.call(to, NEWS, body, timeout=TELL_SECONDS)
+            await self._around.transport.call(to, RECENT_EVENTS, body, timeout=TELL_SECONDS)
         except RpcError as error:  # the node is down or runs an older version
             log.debug("failed to send events to %s: %s", to, error)
 
@@ -211,9 +211,9 @@ class EventRecorder:
 
     async def _poll_node_health(self, since: float) -> None:
         now = self._loop.time()
-        if now - since < SILENT_SECONDS or now - self._asked_at < ASK_AGAIN_SECONDS:
+        if now - since < SILENT_SECONDS or now - self._requested_at < ASK_AGAIN_SECONDS:
             return
-        self._asked_at = now
+        self._requested_at = now
         view = self._around.view()
         known = [] if view is None else [at.client for at in view.directory.nodes.values()]
         homes = tuple(self._around.homes())

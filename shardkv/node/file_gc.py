@@ -41,7 +41,7 @@ from shardkv.types import Answer, Version
 log = logging.getLogger("shardkv.files")
 
 LOOK_SECONDS: Final = 20.0
-PATIENCE_SECONDS: Final = 60.0
+GRACE_SECONDS: Final = 60.0
 """How long an unreferenced record must remain unchanged before its file is collected."""
 KEPT_SECONDS: Final = 900.0
 """How long the chunks stay available to existing readers without being renewed."""
@@ -148,7 +148,7 @@ class FileGarbageCollector:
                     if ending is not None and ending.touched == version:
                         await self._end(file, record.chunks, ending)
                     else:
-                        await self._judge(shard, file, version, record)
+                        await self._check_file(shard, file, version, record)
                 except ShardKVError as error:  # retry in the next scan
                     log.debug("garbage collection of file %s postponed: %s", file, error)
                 await asyncio.sleep(PAUSE_SECONDS)
@@ -186,19 +186,21 @@ class FileGarbageCollector:
             found.append((key, version, value))
         return found
 
-    async def _judge(self, shard: ShardId, file: str, version: Version, record: Record) -> None:
+    async def _check_file(
+        self, shard: ShardId, file: str, version: Version, record: Record
+    ) -> None:
         clerk, key = self._clerk(), record_key(file)
-        passed = self._server.keeper.passed(shard, key)
+        passed = self._server.key_expirer.passed(shard, key)
         if passed and passed.ttl == ENDING_MS and passed.ms < KEPT_SECONDS * SLACK * 1000:
             return
         if await clerk.files.names(record.key, file, None):  # c1
             if passed:  # it was marked as unreferenced before w4
-                await clerk.give_life({key: version}, 0)
+                await clerk.set_ttls({key: version}, 0)
             return
         if not passed:
-            await clerk.give_life({key: version}, NOTICED_MS)
+            await clerk.set_ttls({key: version}, NOTICED_MS)
             return
-        if passed.ms < PATIENCE_SECONDS * 1000:
+        if passed.ms < GRACE_SECONDS * 1000:
             return
         try:  # c2
             touched = await clerk.put(
@@ -225,20 +227,20 @@ class FileGarbageCollector:
             self.ended += 1
             log.info("finished deleting the %d chunks of file %s", chunks, file)
         else:
-            await clerk.give_life({key: ending.touched}, ENDING_MS)
+            await clerk.set_ttls({key: ending.touched}, ENDING_MS)
 
     async def _shorten(self, file: str, numbers: range) -> int:
         """Set a TTL on the chunks that would last longer, and return how many are gone."""
         clerk, gone, ms = self._clerk(), 0, int(KEPT_SECONDS * 1000)
         for at in range(0, len(numbers), CHUNKS_AT_ONCE):
             keys = [chunk_key(file, number) for number in numbers[at : at + CHUNKS_AT_ONCE]]
-            lives = await asyncio.gather(*[clerk.life(key) for key in keys])
-            gone += len([life for life in lives if not life.version])
+            ttl_results = await asyncio.gather(*[clerk.get_ttl(key) for key in keys])
+            gone += len([ttl_result for ttl_result in ttl_results if not ttl_result.version])
             stay = {
                 key: Version(0)
-                for key, life in zip(keys, lives, strict=True)
-                if life.version and (life.left_ms is None or life.left_ms > ms)
+                for key, ttl_result in zip(keys, ttl_results, strict=True)
+                if ttl_result.version and (ttl_result.left_ms is None or ttl_result.left_ms > ms)
             }
             if stay:
-                gone += len(await clerk.give_life(stay, ms))
+                gone += len(await clerk.set_ttls(stay, ms))
         return gone

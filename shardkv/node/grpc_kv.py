@@ -136,7 +136,7 @@ class TypedAuthenticator:
         who, audit_event = partial(self._who, asking), partial(_audit_event, asking, method)
         # Any caller may read the cluster ID. Authenticated users get the full status.
         by = Principal(
-            self._logins.keeper, AccessRule.USER if rule is _OPEN else rule, who, audit_event
+            self._logins.authenticator, AccessRule.USER if rule is _OPEN else rule, who, audit_event
         )
         by.lasts = method in _LASTING
         try:
@@ -196,7 +196,7 @@ class TypedService:
     @_translated
     async def get(self, request: kv.GetRequest, timeout: float) -> kv.GetReply:
         if request.with_ttl:
-            return await self._get_living(request, timeout)
+            return await self._get_with_ttl(request, timeout)
         session = self._session(request)
         row = await self._clerk.get_row(
             request.key, session=session, timeout=timeout, **_reading(request)
@@ -210,7 +210,7 @@ class TypedService:
         )
 
     @_translated
-    async def _get_living(self, request: kv.GetRequest, timeout: float) -> kv.GetReply:
+    async def _get_with_ttl(self, request: kv.GetRequest, timeout: float) -> kv.GetReply:
         if request.consistency or request.HasField("session"):
             raise InvalidArgument("with_ttl requires a linearizable read without a session")
         row = await self._clerk.get_living(request.key, timeout=timeout)
@@ -456,10 +456,10 @@ class TypedService:
 
     @_translated
     async def remaining(self, request: kv.RemainingRequest, timeout: float) -> kv.RemainingReply:
-        life = await self._clerk.life(request.key, timeout=timeout)
+        ttl_result = await self._clerk.get_ttl(request.key, timeout=timeout)
         await self._still()
-        seconds = None if life.left_ms is None else life.left_ms / 1000
-        return kv.RemainingReply(found=life.version > 0, seconds=seconds)
+        seconds = None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
+        return kv.RemainingReply(found=ttl_result.version > 0, seconds=seconds)
 
     @_translated
     async def renew(self, request: kv.RenewRequest, timeout: float) -> kv.RenewReply:

@@ -23,7 +23,7 @@ from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import GroupId
 from shardkv.diagnosis.ask_nodes import ask
-from shardkv.protocol.admin import STANDING, AskStanding, MembershipStatus
+from shardkv.protocol.admin import MEMBERSHIP_STATUS, MembershipQuery, MembershipStatus
 from shardkv.server.config_feed import ConfigFeed
 
 log = logging.getLogger("shardkv.departing")
@@ -109,12 +109,12 @@ class ReplicaRemoval:
             return False
         nodes = self._feed.view.directory.nodes
         others = [found.client for node, found in nodes.items() if node != self._host.node]
-        question = AskStanding(gid, replica.record.uuid, replica.id)
+        question = MembershipQuery(gid, replica.record.uuid, replica.id)
         answers = await asyncio.gather(*(self._ask(to, question) for to in others if to))
         return "removed" in answers
 
-    async def _ask(self, to: str, question: AskStanding) -> str:
+    async def _ask(self, to: str, question: MembershipQuery) -> str:
         found = await ask(
-            self._transport, to, STANDING, MembershipStatus, question, seconds=ASK_SECONDS
+            self._transport, to, MEMBERSHIP_STATUS, MembershipStatus, question, seconds=ASK_SECONDS
         )
         return "unknown" if found is None else found.standing

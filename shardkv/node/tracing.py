@@ -244,8 +244,8 @@ class GroupTracer:
             ids = {entry.index: entry.id for entry in content.entries}
             for index, parent in traces:
                 context = context_of(parent)
-                is_news = index > self._applied and index in ids and ids[index] not in self._traced
-                if is_news and context is not None:  # otherwise it is a duplicate
+                is_new = index > self._applied and index in ids and ids[index] not in self._traced
+                if is_new and context is not None:  # otherwise it is a duplicate
                     span = self._start("raft.append", context, ids[index], SpanKind.SERVER)
                     entry = self._follow(ids[index], [trace.set_span_in_context(span)])
                     entry.appended = (span,)

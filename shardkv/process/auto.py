@@ -200,7 +200,7 @@ class _UninitializedNode:
         self._config = settings.config
         self._boot = secrets.randbits(63)
         self._waits_for = "starting"
-        self._told_at = float("-inf")
+        self._reported_at = float("-inf")
         self._silences: dict[str, str] = {}
         self._found: dict[str, discovery.ClusterInfo] = {}  # the cluster that each seed reported
         files = files_of(self._config)
@@ -367,9 +367,9 @@ class _UninitializedNode:
 
     def _wait(self, reason: str) -> None:
         now = asyncio.get_running_loop().time()
-        if reason != self._waits_for or now - self._told_at > TELL_SECONDS:
+        if reason != self._waits_for or now - self._reported_at > TELL_SECONDS:
             log.info("%s", reason)
-            self._waits_for, self._told_at = reason, now
+            self._waits_for, self._reported_at = reason, now
 
     def _make(self, cluster: bytes, shards: int, secret: bytes, *, drew: bool = False) -> None:
         settings = self._config
@@ -474,11 +474,11 @@ class _Bootstrapper:
             timeout_seconds=CONTROLLER_SECONDS,
         )
         try:
-            told = ""
-            while not (founded := await self._is_founded(client)):
-                reason = await self._found(client, transport, answers=founded is not None)
-                if reason and reason != told:
-                    told = reason
+            reported = ""
+            while not (is_bootstrapped := await self._is_bootstrapped(client)):
+                reason = await self._found(client, transport, answers=is_bootstrapped is not None)
+                if reason and reason != reported:
+                    reported = reason
                     log.info("bootstrap: %s", reason)
                 await asyncio.sleep(LOOK_SECONDS)
             await self._tell(client, transport)
@@ -496,8 +496,8 @@ class _Bootstrapper:
                 if await record_initial_replication(
                     client,
                     Operator(transport, {}),
-                    asked=self._bootstrap.replicas,
-                    founders=len(self._settings.seeds),
+                    requested=self._bootstrap.replicas,
+                    initial_nodes=len(self._settings.seeds),
                     timeout=CONTROLLER_SECONDS,
                 ):
                     return
@@ -505,7 +505,7 @@ class _Bootstrapper:
                 log.debug("failed to record the replication factor: %s", error)
             await asyncio.sleep(LOOK_SECONDS)
 
-    async def _is_founded(self, client: ControllerClient) -> bool | None:
+    async def _is_bootstrapped(self, client: ControllerClient) -> bool | None:
         """Return whether configuration 1 exists, or None if the controller does not respond."""
         try:
             view = await client.newest(timeout=CONTROLLER_SECONDS)
@@ -538,13 +538,15 @@ class _Bootstrapper:
         names = {status.node: address for address, status in seen.items() if status is not None}
         operator = Operator(transport, names)
         deadline = asyncio.get_running_loop().time() + GROW_SECONDS
-        controller, *founders = step
+        controller, *initial_groups = step
         try:
             await operator.grow([controller], deadline=deadline)
             password_file = self._settings.admin_password_file
             await enable_initial_auth(client, password_file, secrets.token_bytes, deadline=deadline)
-            await join_initial_groups(client, operator, founders, deadline=deadline)
+            await join_initial_groups(client, operator, initial_groups, deadline=deadline)
         except (ShardKVError, ShardCtrlerError, RpcError, ConfigError) as error:
             return str(error)
-        log.info("cluster bootstrap complete", extra={"groups": len(founders), "nodes": len(names)})
+        log.info(
+            "cluster bootstrap complete", extra={"groups": len(initial_groups), "nodes": len(names)}
+        )
         return ""

@@ -77,10 +77,10 @@ def next_for_new_node(own: str, boot: int, seeds: Sequence[str], answers: Answer
         answers: The response of every seed, including this node if it is one.
     """
     itself = [address for address, said in answers.items() if said and said.boot == boot]
-    misled = [address for address in itself if address != own]
-    if misled:
+    wrong = [address for address in itself if address != own]
+    if wrong:
         return Wait(
-            f"seed {misled[0]} resolves to this node, whose configured address is {own}; the "
+            f"seed {wrong[0]} resolves to this node, whose configured address is {own}; the "
             "address must be identical in SHARDKV_CLIENT and SHARDKV_SEEDS"
         )
     found = {address: said for address, said in answers.items() if said and said.cluster}

@@ -165,7 +165,7 @@ async def _http(gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | No
     def page(path: str) -> tuple[int, bytes]:
         if path == "/metrics":
             return 200, generate_latest(registry)
-        if path == "/readyz" and gateway.accounts.trouble is not None:
+        if path == "/readyz" and gateway.accounts.failure is not None:
             return 503, b"the cluster has not been reached yet\n"
         if path in ("/livez", "/readyz"):
             return 200, b"ok\n"
@@ -195,7 +195,7 @@ class _GatewayCollector(Collector):
             (
                 "ready",
                 "1 if the gateway has reached the cluster, otherwise 0.",
-                accounts.trouble is None,
+                accounts.failure is None,
             ),
             ("connections", "Number of connected clients.", len(gateway.connections)),
             ("blocked_clients", "Number of clients blocked waiting for a key.", gateway.blocked),

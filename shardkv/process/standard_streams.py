@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 PIECE_BYTES: Final = select.PIPE_BUF
 """The number of bytes that a writable pipe is guaranteed to accept."""
-PATIENCE_SECONDS: Final = 0.25
+WAIT_SECONDS: Final = 0.25
 """How long to wait for a slow reader."""
 SOCKET_MICROSECONDS: Final = 10_000
 """The send timeout for a socket, such as that of the system journal."""
@@ -36,7 +36,7 @@ def make_streams_nonblocking() -> None:
         if isinstance(stream, io.TextIOWrapper) and _number_of(stream) == descriptor:
             with contextlib.suppress(OSError):
                 stream.flush()
-            setattr(sys, name, _patient(descriptor, stream))
+            setattr(sys, name, _blocking_stream(descriptor, stream))
 
 
 class BestEffortWriter(io.RawIOBase):
@@ -49,7 +49,7 @@ class BestEffortWriter(io.RawIOBase):
         self._descriptor = descriptor
         self._poll = select.poll()
         self._poll.register(descriptor, select.POLLOUT)
-        self._patience = PATIENCE_SECONDS
+        self._wait_seconds = WAIT_SECONDS
 
     def writable(self) -> bool:
         return True
@@ -73,12 +73,12 @@ class BestEffortWriter(io.RawIOBase):
         return len(view)
 
     def _has_room(self) -> bool:
-        has_room = bool(self._poll.poll(self._patience * 1000))
-        self._patience = PATIENCE_SECONDS if has_room else 0.0
+        has_room = bool(self._poll.poll(self._wait_seconds * 1000))
+        self._wait_seconds = WAIT_SECONDS if has_room else 0.0
         return has_room
 
 
-def _patient(descriptor: int, like: io.TextIOWrapper) -> io.TextIOWrapper:
+def _blocking_stream(descriptor: int, like: io.TextIOWrapper) -> io.TextIOWrapper:
     return io.TextIOWrapper(
         io.BufferedWriter(BestEffortWriter(descriptor)),
         encoding=like.encoding,

@@ -142,7 +142,7 @@ class StatusReporter:
         """Return the authentication and audit metrics for the HTTP server."""
         from shardkv.http.node_view import AccessStats
 
-        refusals = self._access.keeper.audit.refusals
+        refusals = self._access.authenticator.audit.refusals
         return AccessStats(
             self._users_version(), self._access.age, refusals, self._audit_writer.lost
         )
@@ -153,7 +153,7 @@ class StatusReporter:
         Args:
             show_keys: Whether the caller is allowed to see the names of all keys.
         """
-        background, authenticator = self._components.background, self._access.keeper
+        background, authenticator = self._components.background, self._access.authenticator
         expiring = self._tls.warnings(time.time()) if self._tls is not None else ()
         at_risk = background.maintenance.healer.warnings() if background is not None else ()
         is_open = not authenticator.is_heard or authenticator.users.is_open
@@ -172,7 +172,7 @@ class StatusReporter:
         diverged = background.scrubber.warnings if background is not None else ()
         duplicates = background.duplicate_detector.warnings if background is not None else ()
         groups = replicas.assembly.groups.values() if replicas is not None else ()
-        stuck = [text for group in groups for text in group.settling.troubles(named=show_keys)]
+        stuck = [text for group in groups for text in group.settling.problems(named=show_keys)]
         return Alarms((*diverged, *duplicates, *stuck))
 
     def _held_locks(self) -> Locks:
@@ -192,7 +192,7 @@ class StatusReporter:
 
     def _users_version(self) -> int:
         """Return the version of the user table, or 0 if the node has not received one."""
-        authenticator = self._access.keeper
+        authenticator = self._access.authenticator
         return authenticator.users.version if authenticator.is_heard else 0
 
 

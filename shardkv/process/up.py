@@ -45,8 +45,8 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.admin.auth_setup import admin_password, enable_initial_auth
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.cluster_init import (
-    FOUNDED,
-    FOUNDING,
+    BOOTSTRAP_FILE,
+    BOOTSTRAPPED_FILE,
     ClusterOptions,
     DirectoryLock,
     check_vacant,
@@ -97,7 +97,7 @@ class NodeProcess(ABC):
     def end(self) -> str:
         """Describe how the process exited, or return "" while it is running."""
 
-    def obituary(self) -> str:
+    def exit_report(self) -> str:
         """Describe how the process exited and how to restart it."""
         return f"{self.name} {self.end()}; restart it with: {shlex.join(self.command)}"
 
@@ -340,35 +340,35 @@ class Launcher:
         nodes = {name: place.client for name, place in self._file.nodes.items()}
         operator = Operator(transport, nodes)
         await self._introduce(operator, deadline)
-        controller, *founders = group_specs(self._file)
+        controller, *initial_groups = group_specs(self._file)
         directory = Path(next(iter(self._file.nodes.values())).data).parent
-        founded = directory / FOUNDED
+        marker = directory / BOOTSTRAPPED_FILE
         self._waits_for = "the controller"
-        if not founded.exists():
+        if not marker.exists():
             await operator.grow([controller], deadline=deadline)
         client = ControllerClient(
             transport, endpoints_of(self._file.endpoints), Random(secrets.randbits(64))
         )
         self._waits_for = "every group to have a leader and all its replicas"
         try:
-            if not founded.exists():
+            if not marker.exists():
                 password_file = _common(self._shared).admin_password_file
                 await enable_initial_auth(
                     client, password_file, secrets.token_bytes, deadline=deadline
                 )
                 finish = partial(complete_restore, client=client, transport=transport)
-                await self._grow_restored(operator, founders, finish)
+                await self._grow_restored(operator, initial_groups, finish)
                 # Replication may have taken a long time.
                 deadline = asyncio.get_running_loop().time() + START_SECONDS
-                await join_initial_groups(client, operator, founders, deadline=deadline)
+                await join_initial_groups(client, operator, initial_groups, deadline=deadline)
                 await self._until_users_are_known(deadline)
-                cluster_file.replace_file(founded, "Step 4 of `shardkv up` is done.\n")
+                cluster_file.replace_file(marker, "Step 4 of `shardkv up` is done.\n")
             await wait_for_groups(client, operator, deadline=deadline)
             await record_initial_replication(
                 client,
                 operator,
-                asked=self._file.copies_asked,
-                founders=len(self._file.nodes),
+                requested=self._file.requested_replicas,
+                initial_nodes=len(self._file.nodes),
                 timeout=max(deadline - asyncio.get_running_loop().time(), 1.0),
             )
         finally:
@@ -390,7 +390,7 @@ class Launcher:
     async def _grow_restored(
         self,
         operator: Operator,
-        founders: list[GroupSpec],
+        initial_groups: list[GroupSpec],
         finish: Callable[[Path], Awaitable[None]],
     ) -> None:
         """Add the remaining voters to the groups of a restored cluster, which start with one each.
@@ -401,7 +401,7 @@ class Launcher:
         if not mark.exists():
             return
         deadline = asyncio.get_running_loop().time() + RESTORED_SECONDS
-        await operator.grow(founders, deadline=deadline, progress=self._warn)
+        await operator.grow(initial_groups, deadline=deadline, progress=self._warn)
         await finish(mark.parent / self._file.controller[0])
         mark.unlink()
         cluster_file.sync_directory(mark.parent)
@@ -443,7 +443,7 @@ class Launcher:
             await asyncio.sleep(0.05)
 
     def _explain_death(self, process: ChildProcess) -> int:
-        self._warn(f"{process.obituary()}; its log: {process.place.log}")
+        self._warn(f"{process.exit_report()}; its log: {process.place.log}")
         status = process.status or 0
         return status if status > 0 else 1
 
@@ -453,7 +453,7 @@ class Launcher:
             for process in self._processes.values():
                 if process.end() and not process.told:
                     process.told = True
-                    self._warn(process.obituary())
+                    self._warn(process.exit_report())
             gateway = self._gateway
             if gateway is not None and gateway.process.poll() is not None and not gateway.told:
                 gateway.told = True
@@ -507,10 +507,10 @@ def up(
     """
     password_file = _common(plan.config).admin_password_file
     with location_check.unusable(plan.data):
-        if password_file is not None and not (plan.data / FOUNDED).exists():
+        if password_file is not None and not (plan.data / BOOTSTRAPPED_FILE).exists():
             admin_password(password_file)  # Validate the password before creating anything.
         plan.data.mkdir(parents=True, exist_ok=True)
-        if not any((plan.data / name).exists() for name in (cluster_file.NAME, FOUNDING)):
+        if not any((plan.data / name).exists() for name in (cluster_file.NAME, BOOTSTRAP_FILE)):
             check_vacant(plan.data)  # Check this before the lock file is created.
         lock = DirectoryLock(plan.data)
     try:

@@ -46,7 +46,7 @@ CREATE_GROUP: Final = "admin.create_group"
 CREATE_REPLICA: Final = "admin.create_replica"
 CHANGE_MEMBERS: Final = "admin.change_members"
 TRANSFER: Final = "admin.transfer"
-STANDING: Final = "admin.standing"
+MEMBERSHIP_STATUS: Final = "admin.standing"
 
 INTEGER_MAX: Final = 2**63 - 1
 TEXT_CHARACTERS_MAX: Final = 4096
@@ -205,7 +205,7 @@ class Transfer(NamedTuple):
     replica: int
 
 
-class AskStanding(NamedTuple):
+class MembershipQuery(NamedTuple):
     """Query whether a replica is still a member, according to the receiver's committed state."""
 
     gid: int
@@ -500,7 +500,7 @@ class Beat(NamedTuple):
     node: str
     boot: int  # random ID that changes whenever the process starts
     running: int  # 0 if it is stopping; 2 if it has just restarted and should not lead yet
-    roomy: int  # 0 if its free disk space is below the watermark
+    has_disk_space: int  # 0 if its free disk space is below the watermark
     quick: int  # 0 if its disk has recently stalled a group
     replicas: tuple[tuple[int, int], ...]  # (gid, replica ID) of each running replica
     led: tuple[LedGroup, ...]
@@ -554,7 +554,7 @@ class NodeHealth(NamedTuple):
     node: str
     health: str  # "alive", "suspect" or "dead"
     silent_ms: int  # time since the first failed check; 0 if it responds
-    roomy: int
+    has_disk_space: int
     quick: int
     leads: int  # number of groups that it leads
     replicas: int  # number of groups whose leaders list it as a member

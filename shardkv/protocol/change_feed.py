@@ -77,7 +77,7 @@ class ShardChanges(NamedTuple):
     said: CaughtUp | HistoryLost | Answer
 
 
-class NewsQuestion(NamedTuple):
+class ChangeFeedRequest(NamedTuple):
     """A request from one watch to the leader of one group."""
 
     gid: GroupId
@@ -102,7 +102,7 @@ class ChangeFeedReply(NamedTuple):
     rows: tuple[Listed, ...] = ()
 
 
-def encode_feed_request(question: NewsQuestion) -> bytes:
+def encode_feed_request(question: ChangeFeedRequest) -> bytes:
     *head, places = question
     wire = [(_set(shards),) if mark is None else (_set(shards), *mark) for shards, mark in places]
     return pack((FORMAT, *head, wire))
@@ -117,7 +117,7 @@ def _place(row: Any) -> WatchPosition:
 
 _mark: Final = array(Mark, whole("epoch"), whole("index"))
 decode_feed_request: Final = message(
-    NewsQuestion, group_id, whole("config number"), whole("wait_ms", 0, WAIT_MS_MAX),
+    ChangeFeedRequest, group_id, whole("config number"), whole("wait_ms", 0, WAIT_MS_MAX),
     raw("prefix", KEY_BYTES_MAX), flag("exact-key flag"),
     each("places", _place, 1, FRAME_OPERATIONS_MAX),
     bytes_max=KEY_BYTES_MAX + 256 * FRAME_OPERATIONS_MAX + KIB,

@@ -512,7 +512,7 @@ class Expire(NamedTuple):
     keys: tuple[bytes, ...] = ()
 
 
-class Prolong(NamedTuple):
+class RenewTtls(NamedTuple):
     """Renew the full TTL of keys that still have the given versions, or give them new TTLs.
 
     Values and versions do not change. A delayed renewal is harmless. A delayed TTL change could
@@ -694,24 +694,24 @@ class Renew(NamedTuple):
     """True for an incoming shard that the source has already dropped; false for an outgoing one."""
 
 
-Lifetimes: TypeAlias = At | Expire | Prolong
+Lifetimes: TypeAlias = At | Expire | RenewTtls
 """The commands that implement TTLs."""
 ShardStep: TypeAlias = Chunk | Install | Freeze | Restart | Renew | Drop
 """The commands that implement shard migration."""
 Transaction: TypeAlias = Commit | Prepare | Finish | Settle | Forget
 """The commands that implement transactions."""
-Asked: TypeAlias = (
+ClientRequest: TypeAlias = (
     Mutation | HintedWrite | Batch | DeleteRange | OpenSession | OpenSessionFor | Transaction
-    | Prolong
+    | RenewTtls
 )  # fmt: skip
 """The commands that a group logs on behalf of clients."""
 Command: TypeAlias = (
-    Asked | Lifetimes | ExpireSessions | PassTime | TrackKeys | Configure | Abandoned | Raise
-    | ShardStep
+    ClientRequest | Lifetimes | ExpireSessions | PassTime | TrackKeys | Configure | Abandoned
+    | Raise | ShardStep
 )  # fmt: skip
 
 
-def frees_keys(command: Asked) -> bool:
+def frees_keys(command: ClientRequest) -> bool:
     """Return whether a command unlocks keys or is needed to, so that others may be waiting for it.
 
     Renewals are included, because delaying them under overload would expire leases and add more
@@ -719,7 +719,7 @@ def frees_keys(command: Asked) -> bool:
     """
     if isinstance(command, Commit):
         return bool(command.others)
-    return isinstance(command, Finish | Settle | Forget | Prolong)
+    return isinstance(command, Finish | Settle | Forget | RenewTtls)
 
 
 # Limits that both clients and servers check

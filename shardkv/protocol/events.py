@@ -7,7 +7,7 @@ without them.
 
 from typing import Final, NamedTuple
 
-NEWS: Final = "admin.news"
+RECENT_EVENTS: Final = "admin.news"
 EVENTS: Final = "admin.events"
 
 

@@ -163,9 +163,9 @@ def decode_question(body: bytes, method: str = KEEP) -> Question:
     return _READ_QUESTION[method](body)
 
 
-def encode_hinted_reply(told: HintedReply, method: str = KEEP) -> bytes:
-    told = told._replace(why=told.why[:_WHY_CHARACTERS_MAX])
-    return pack((FORMAT, *(told if method == KEEP_2 else told[:5])))
+def encode_hinted_reply(reply: HintedReply, method: str = KEEP) -> bytes:
+    reply = reply._replace(why=reply.why[:_WHY_CHARACTERS_MAX])
+    return pack((FORMAT, *(reply if method == KEEP_2 else reply[:5])))
 
 
 _REPLY_FIELDS: Final = (

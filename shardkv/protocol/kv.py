@@ -50,15 +50,15 @@ from shardkv.limits import (
 from shardkv.protocol import commands
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import (
-    Asked,
     Batch,
+    ClientRequest,
     Commit,
     DeleteRange,
     HintedWrite,
     Mutation,
     OpenSession,
     Prepare,
-    Prolong,
+    RenewTtls,
 )
 from shardkv.protocol.fields import GID_MAX, T, array, integer, key_of, octets, text
 from shardkv.protocol.transaction_codec import LARGE_FORMAT, commit_format
@@ -128,7 +128,7 @@ class Proposal(NamedTuple):
     """A client's command, both as received and decoded."""
 
     data: bytes
-    command: Asked
+    command: ClientRequest
 
 
 Operation: TypeAlias = Get | GetTtl | GetWithTtl | Proposal
@@ -371,7 +371,7 @@ def _transaction(row: object, method: str) -> Operation:
     if isinstance(command, _OF_TRANSACTIONS):
         if method == KV_2 and not (isinstance(command, Commit) and commit_format(command) == 2):
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_3}")
-        needed = oldest_format(command) if isinstance(command, Commit | Prepare | Prolong) else 0
+        needed = oldest_format(command) if isinstance(command, Commit | Prepare | RenewTtls) else 0
         if needed == LARGE_FORMAT and method != KV_6:
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_6}")
         if needed > LIFE_FORMAT and method == KV_3:
@@ -383,7 +383,7 @@ def _transaction(row: object, method: str) -> Operation:
 def _operation(row: object) -> Operation:
     if type(row) is bytes:
         command = decode(row)
-        if isinstance(command, _ASKED):
+        if isinstance(command, _CLIENT_COMMANDS):
             return _new(Proposal, (row, command))
         raise BadFrame(f"{type(command).__name__} is not a client command")
     if type(row) is list and len(row) == 1 and type(row[0]) is bytes:
@@ -407,14 +407,14 @@ def _wire_result(result: Result) -> tuple[object, ...]:
 
 
 _TIMED: Final = (KV_3, KV_4, KV_6)
-_ASKED: Final = (Mutation, Batch, OpenSession, HintedWrite, DeleteRange)
-_OF_TRANSACTIONS: Final = (*get_args(commands.Transaction), Prolong)
+_CLIENT_COMMANDS: Final = (Mutation, Batch, OpenSession, HintedWrite, DeleteRange)
+_OF_TRANSACTIONS: Final = (*get_args(commands.Transaction), RenewTtls)
 _STATUSES: Final = tuple(Status)
 _OK: Final = Code.OK
 _pack_frame: Final[Callable[[Any], bytes]] = msgpack.Packer().pack  # `packb` creates one per call
 _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 _CODES: Final = {int(code): code for code in Code}
-_TROUBLES: Final = {int(trouble): trouble for trouble in FailureReason}
+_FAILURE_REASONS: Final = {int(failure): failure for failure in FailureReason}
 
 
 def _result(row: Any) -> Result:
@@ -450,10 +450,10 @@ def _result(row: Any) -> Result:
     code = _CODES.get(number)
     if code is not None and len(row) <= 1 + FACTS_MAX:
         return Answer(code, tuple([integer("fact", fact) for fact in row[1:]]))
-    trouble = _TROUBLES.get(number)
-    if trouble is None or len(row) != 1:
+    failure = _FAILURE_REASONS.get(number)
+    if failure is None or len(row) != 1:
         raise BadFrame(f"invalid result: code {number} with {len(row) - 1} fields")
-    return trouble
+    return failure
 
 
 def denied_of(row: list[Any]) -> Denied:

@@ -98,14 +98,14 @@ decode_queue: Final = message(
 )  # fmt: skip
 
 
-def encode_standing(status: Status, standing: QueueStatus = QueueStatus.UNKNOWN) -> bytes:
-    return pack((FORMAT, status, standing))
+def encode_queue_status(status: Status, queue_status: QueueStatus = QueueStatus.UNKNOWN) -> bytes:
+    return pack((FORMAT, status, queue_status))
 
 
-def _standing(status: Status, standing: Any) -> QueueStatus:
+def _queue_status(status: Status, queue_status: Any) -> QueueStatus:
     if status is not Status.ANSWERED:
         return QueueStatus.UNKNOWN
-    return QueueStatus(integer("standing", standing, 0, max(QueueStatus)))
+    return QueueStatus(integer("standing", queue_status, 0, max(QueueStatus)))
 
 
-decode_standing: Final = message(_standing, status_of, lambda standing: standing)
+decode_queue_status: Final = message(_queue_status, status_of, lambda queue_status: queue_status)

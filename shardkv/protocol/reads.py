@@ -65,7 +65,7 @@ class ReadFailureReason(IntEnum):
 class Refusal(NamedTuple):
     """The reason for a rejected read, and an upper bound on the age of the replica's state."""
 
-    trouble: ReadFailureReason
+    failure: ReadFailureReason
     age_ms: int = UNKNOWN_AGE_MS
 
 
@@ -144,12 +144,12 @@ def _wire(result: Result) -> tuple[object, ...]:
 # Shared with lists (`shardkv/protocol/lists.py`)
 
 _CODES: Final = {int(code): code for code in Code}
-_TROUBLES: Final = {int(trouble): trouble for trouble in ReadFailureReason}
+_FAILURE_REASONS: Final = {int(failure): failure for failure in ReadFailureReason}
 
 
 def wire_refusal(result: Answer | Refusal) -> tuple[object, ...]:
     if isinstance(result, Refusal):
-        return (result.trouble, result.age_ms)
+        return (result.failure, result.age_ms)
     return (result.code, *result.facts)
 
 
@@ -157,9 +157,9 @@ def refusal_of(row: Any) -> Answer | Refusal:
     if type(row) is not list or not 1 <= len(row) <= 5:
         raise BadFrame("a result must be an array that starts with its code")
     number, *facts = [integer("result field", field) for field in row]
-    trouble = _TROUBLES.get(number)
-    if trouble is not None and len(facts) == 1:
-        return Refusal(trouble, facts[0])
+    failure = _FAILURE_REASONS.get(number)
+    if failure is not None and len(facts) == 1:
+        return Refusal(failure, facts[0])
     code = _CODES.get(number)
     if code is None:
         raise BadFrame(f"invalid result: code {number} with {len(facts)} fields")

@@ -29,8 +29,8 @@ from raft.types import Member
 from shardkv.protocol.admin import SUPERSEDED
 
 LEFT: Final = "recover.left"
-STANDS: Final = "recover.stands"
-REBIRTH: Final = "recover.rebirth"
+SHARD_STATES: Final = "recover.stands"
+RECREATE_GROUP: Final = "recover.rebirth"
 RETIRE: Final = "recover.retire"
 
 
@@ -98,7 +98,7 @@ class SurvivingReplica(NamedTuple):
         return self.uuid != uuid and self.replica - replica > IDS_SKIPPED // 2
 
 
-class AskStands(NamedTuple):
+class ShardStatesQuery(NamedTuple):
     """Request for the state of a group's shards, according to this node's replica."""
 
     gid: int
@@ -125,7 +125,7 @@ class ShardStates(NamedTuple):
     shards: tuple[ShardState, ...]
 
 
-class Rebirth(NamedTuple):
+class RecreateGroup(NamedTuple):
     """Request to re-create a group from this replica's data, with it as the first member."""
 
     gid: int
@@ -137,7 +137,7 @@ class Rebirth(NamedTuple):
     new_uuid: bytes
 
 
-class Reborn(NamedTuple):
+class GroupRecreated(NamedTuple):
     """Reply that the new group was created durably, with the replica ID of its first member."""
 
     replica: int

@@ -2,13 +2,13 @@
 
     [3, 35, [[shard, time], ...], wall clock or 0, bytes of a command]        At
     [3, 36, shard, time, wall clock or 0, keys to examine, [key, ...]]        Expire
-    [3, 37, shard, [[key, version], ...]]                                     Prolong (renewal)
+    [3, 37, shard, [[key, version], ...]]                                     RenewTtls (renewal)
     [3, 37, shard, [[key, version], ...], [ttl or nil, ...],
-            session, seq, floor]                                              Prolong (new TTLs)
+            session, seq, floor]                                              RenewTtls (new TTLs)
 
-A Prolong that sets a TTL below 1 second uses format 4.
+A RenewTtls that sets a TTL below 1 second uses format 4.
 
-Times are in milliseconds on the shard's clock (`statemachine/ttl.py`). When a Prolong sets new
+Times are in milliseconds on the shard's clock (`statemachine/ttl.py`). When a RenewTtls sets new
 TTLs, version 0 matches any version of the key.
 """
 
@@ -22,21 +22,21 @@ from shardkv.errors import BadCommand
 from shardkv.limits import (
     EXPIRE_KEYS_MAX,
     FRAME_BYTES_MAX,
-    PROLONG_KEYS_MAX,
+    RENEW_KEYS_MAX,
     SLOTS,
 )
 from shardkv.protocol.commands import (
     KEEP_MS,
     WHOLE_SECOND_MS,
     Addition,
-    Asked,
     At,
     BatchWrite,
+    ClientRequest,
     Commit,
     Expire,
     Lifetimes,
     Prepare,
-    Prolong,
+    RenewTtls,
     check_ttl,
 )
 from shardkv.protocol.fields import (
@@ -57,20 +57,20 @@ from shardkv.types import Version
 
 FORMAT: Final = 3
 AT: Final = 35
-PROLONG: Final = 37
+RENEW_TTLS: Final = 37
 _AT_HEAD: Final = bytes((0x90 + 5, FORMAT, AT))  # a 5-element msgpack array and two small integers
 
 
-def timed_shards(command: Asked) -> list[ShardId]:
+def timed_shards(command: ClientRequest) -> list[ShardId]:
     """Return the shards in which a command sets or renews TTLs. It is logged with their times."""
     if isinstance(command, Prepare):
         return [command.shard] if _ends(command.writes) else []
     if isinstance(command, Commit):
         return [part.shard for part in command.parts if _ends(part.writes)]
-    return [command.shard] if isinstance(command, Prolong) else []
+    return [command.shard] if isinstance(command, RenewTtls) else []
 
 
-def keys_keeping_ttl(command: Asked) -> list[tuple[ShardId, bytes]]:
+def keys_keeping_ttl(command: ClientRequest) -> list[tuple[ShardId, bytes]]:
     """Return the shard and key of each write in a command that keeps the key's expiration time."""
     if isinstance(command, Prepare):
         return _kept(command.shard, command.writes)
@@ -83,7 +83,7 @@ def _kept(shard: ShardId, writes: Sequence[BatchWrite | Addition]) -> list[tuple
     return [(shard, write.key) for write in writes if write.ttl_ms == KEEP_MS]
 
 
-def oldest_format(command: Commit | Prepare | Prolong) -> int:
+def oldest_format(command: Commit | Prepare | RenewTtls) -> int:
     """Return the oldest format that can represent the command."""
     if isinstance(command, Commit):
         return commit_format(command)
@@ -121,18 +121,18 @@ def _at(fields: list[Any]) -> At:
     )
 
 
-def _prolong_fields(command: Prolong) -> tuple[Any, ...]:
-    return (oldest_format(command), PROLONG, *(command if command.ttls else command[:2]))
+def _renew_ttls_fields(command: RenewTtls) -> tuple[Any, ...]:
+    return (oldest_format(command), RENEW_TTLS, *(command if command.ttls else command[:2]))
 
 
-def _prolong(fields: list[Any]) -> Prolong:
+def _renew_ttls(fields: list[Any]) -> RenewTtls:
     renews = len(fields) == 4
-    shard, keys, *more = take(fields, "Prolong", 2 if renews else 6)
-    if type(keys) is not list or not 1 <= len(keys) <= PROLONG_KEYS_MAX:
-        raise BadCommand(f"Prolong must have 1 to {PROLONG_KEYS_MAX} keys")
+    shard, keys, *more = take(fields, "RenewTtls", 2 if renews else 6)
+    if type(keys) is not list or not 1 <= len(keys) <= RENEW_KEYS_MAX:
+        raise BadCommand(f"RenewTtls must have 1 to {RENEW_KEYS_MAX} keys")
     pairs = [_pair(each, "a key and its version") for each in keys]
     least = 1 if renews else 0
-    renewal = Prolong(
+    renewal = RenewTtls(
         shard_id(shard),
         tuple(
             [(key_of(key), Version(integer("version", version, least))) for key, version in pairs]
@@ -144,7 +144,7 @@ def _prolong(fields: list[Any]) -> Prolong:
         return renewal
     ttls, session, seq, floor = more
     if type(ttls) is not list or len(ttls) != len(keys):
-        raise BadCommand("Prolong must have either one TTL per key or none")
+        raise BadCommand("RenewTtls must have either one TTL per key or none")
     for ttl in ttls:
         check_ttl(None if ttl is None else integer("ttl", ttl, 0) or None)
     given = renewal._replace(
@@ -167,15 +167,15 @@ def _pair(row: Any, what: str) -> list[Any]:
 PLAIN: Final[tuple[Plain, ...]] = (
     plain(
         Expire, FORMAT, 36, shard_id, whole("time"), whole("wall clock"),
-        whole("key limit", 0, EXPIRE_KEYS_MAX), each("keys", key_of, 0, PROLONG_KEYS_MAX),
+        whole("key limit", 0, EXPIRE_KEYS_MAX), each("keys", key_of, 0, RENEW_KEYS_MAX),
     ),
 )  # fmt: skip
 FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
     At: _at_fields,
-    Prolong: _prolong_fields,
+    RenewTtls: _renew_ttls_fields,
 }
 DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Lifetimes]]] = {
     (FORMAT, AT): _at,
-    (FORMAT, PROLONG): _prolong,
-    (FINE_FORMAT, PROLONG): _prolong,
+    (FORMAT, RENEW_TTLS): _renew_ttls,
+    (FINE_FORMAT, RENEW_TTLS): _renew_ttls,
 }

@@ -36,7 +36,7 @@ It exceeds the timeout of a request between groups (`migration.peers.ASK_SECONDS
 LOOKS_MAX: Final = 20
 
 
-class Abandoner(Survivors):
+class AbandonProcedure(Survivors):
     """The procedure that determines what is lost with a group and has the controller abandon it.
 
     Args:
@@ -207,7 +207,7 @@ class Abandoner(Survivors):
         """Return the losses from a single observation, and the status of the other leaders."""
         seen = await Operator(self._transport, self._nodes).observe()
         others = _leaders(view, gid, seen)
-        silent = await self._unheard(client, view, gid, others)
+        silent = await self._leaderless_holder(client, view, gid, others)
         if silent is not None:
             raise Unavailable(
                 f"group {silent} has no leader, so it is unknown which shards it holds. If it "
@@ -221,7 +221,7 @@ class Abandoner(Survivors):
         ]
         return losses(GroupId(gid), [*history, view.config], others), others
 
-    async def _unheard(
+    async def _leaderless_holder(
         self,
         client: ControllerClient,
         view: View,

@@ -84,11 +84,11 @@ def _way(
                 found = has if found is None else max(found, has)
     if found is None:
         return None, []
-    _, stands_at, holder, peer = found
+    _, at_config, holder, peer = found
     way = [GroupId(peer)] if peer else []
     for config in history:
         owner = config.shards[shard]
-        if config.number > stands_at and owner not in (NO_GROUP, way[-1] if way else holder):
+        if config.number > at_config and owner not in (NO_GROUP, way[-1] if way else holder):
             way.append(owner)
     return holder, way
 

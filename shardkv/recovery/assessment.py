@@ -56,30 +56,30 @@ def assess(
         former: Whether the group ID was reassigned to a newer group that has no survivors.
     """
     ranked = tuple(sorted(left, key=lambda one: (one.reach, one.lives, one.node), reverse=True))
-    living = [one for one in ranked if one.lives]
-    choice = living[0] if living else None
+    running = [one for one in ranked if one.lives]
+    choice = running[0] if running else None
     commit = max((one.commit for one in ranked), default=0)
     if not ranked:
         return Assessment(gid, (), tuple(silent), None, False, False, 0)
-    electorates = [voters for voters in (ranked[0].voters, ranked[0].outgoing) if voters]
+    voter_sets = [voters for voters in (ranked[0].voters, ranked[0].outgoing) if voters]
     here = {one.replica for one in ranked}
-    alive = {one.replica for one in living if not one.stopped}
-    majority_lives = all(
-        sum(voter.replica in alive for voter in voters) >= _quorum(voters) for voters in electorates
+    alive = {one.replica for one in running if not one.stopped}
+    has_quorum = all(
+        sum(voter.replica in alive for voter in voters) >= _quorum(voters) for voters in voter_sets
     )
     meets_all = all(
         sum(voter.replica not in here for voter in voters) < _quorum(voters)
-        for voters in electorates
+        for voters in voter_sets
     )
     nodes = {one.node for one in ranked}
-    voting = [voter.node for voters in electorates for voter in voters]
+    voting = [voter.node for voters in voter_sets for voter in voters]
     missing = [node for node in (*silent, *voting) if node not in nodes]
     return Assessment(
         gid,
         ranked,
         tuple(dict.fromkeys(missing)),
         choice,
-        majority_lives or any(one.leads for one in living),
+        has_quorum or any(one.leads for one in running),
         meets_all and choice is not None and choice.reach == ranked[0].reach and not former,
         commit,
         former,
@@ -108,9 +108,9 @@ def describe_assessment(found: Assessment) -> list[str]:
     """Return the assessment as lines of text, stating explicitly what may be lost."""
     gid = found.gid
     if not found.left:
-        asked = f"; no response from {', '.join(found.silent)}" if found.silent else ""
+        no_response = f"; no response from {', '.join(found.silent)}" if found.silent else ""
         return [
-            f"group {gid}: no replica found on the nodes that responded{asked}",
+            f"group {gid}: no replica found on the nodes that responded{no_response}",
             f"if it is permanently lost, {total_loss_advice(gid)}",
         ]
     voters = [voter.replica for voter in (*found.left[0].voters, *found.left[0].outgoing)]

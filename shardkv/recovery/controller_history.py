@@ -27,7 +27,7 @@ from shardkv.errors import ShardKVError
 from shardkv.protocol.access import TABLE
 
 
-class HistoryParted(ShardKVError):
+class HistoryDiverged(ShardKVError):
     """The history known to the nodes has a gap or conflicts with the controller's."""
 
 
@@ -44,37 +44,37 @@ class MissingHistory(NamedTuple):
 class MissedChanges(NamedTuple):
     """A preview of the configurations that a candidate survivor has missed."""
 
-    stands_at: int  # its newest configuration if its whole log were committed
+    at_config: int  # its newest configuration if its whole log were committed
     newest: int  # the newest configuration known to any node
     nowhere: tuple[int, ...]
     """The configurations between the two that no responding node has."""
 
 
 async def find_missed_changes(
-    transport: Transport, nodes: Iterable[Address], stands_at: int
+    transport: Transport, nodes: Iterable[Address], at_config: int
 ) -> MissedChanges:
     """Query the nodes for the preview. The recovery repeats this in `find_missing_history`."""
-    asked = tuple(dict.fromkeys(nodes))
-    pages = await pages_of(transport, asked, ConfigNumber(stands_at))
+    queried = tuple(dict.fromkeys(nodes))
+    pages = await pages_of(transport, queried, ConfigNumber(at_config))
     newest = max((page.newest for page in pages), default=0)
     nowhere = []
-    for number in range(stands_at + 1, newest + 1):
-        found = await pages_of(transport, asked, ConfigNumber(number))
+    for number in range(at_config + 1, newest + 1):
+        found = await pages_of(transport, queried, ConfigNumber(number))
         if all(page.config is None for page in found):
             nowhere.append(number)
-    return MissedChanges(stands_at, newest, tuple(nowhere))
+    return MissedChanges(at_config, newest, tuple(nowhere))
 
 
 def describe_missed_changes(what: MissedChanges) -> list[str]:
     """Return the missed configurations as lines of text."""
-    stands_at, newest, nowhere = what
-    if newest <= stands_at:
+    at_config, newest, nowhere = what
+    if newest <= at_config:
         return [
             "configurations: the survivor has every one that the responding nodes know, up to "
-            f"{stands_at}"
+            f"{at_config}"
         ]
     lines = [
-        f"configurations {stands_at + 1} to {newest}: missing from the survivor; they will be "
+        f"configurations {at_config + 1} to {newest}: missing from the survivor; they will be "
         "copied from other nodes"
     ]
     lines += [
@@ -108,29 +108,29 @@ async def find_missing_history(
         survivor: The controller's newest view.
 
     Raises:
-        HistoryParted: No responding node has one of the missing configurations, or a node has a
+        HistoryDiverged: No responding node has one of the missing configurations, or a node has a
             different configuration with the controller's newest number.
     """
-    asked = tuple(dict.fromkeys(nodes))
+    queried = tuple(dict.fromkeys(nodes))
     newest = survivor.config
-    pages = await pages_of(transport, asked, newest.number)
+    pages = await pages_of(transport, queried, newest.number)
     if any(page.config is not None and page.config != newest for page in pages):
-        raise HistoryParted(
+        raise HistoryDiverged(
             f"configuration {newest.number} differs between the controller and the groups that "
             "applied it: the same number was issued twice"
         )
     last = max((page.newest for page in pages), default=0)
     configs = []
     for number in range(newest.number + 1, last + 1):
-        found = [page.config for page in await pages_of(transport, asked, ConfigNumber(number))]
+        found = [page.config for page in await pages_of(transport, queried, ConfigNumber(number))]
         config = next((config for config in found if config is not None), None)
         if config is None:
-            raise HistoryParted(
+            raise HistoryDiverged(
                 f"configuration {number} was committed, but no responding node has it; start "
                 "the nodes that are down and run the command again"
             )
         configs.append(config)
-    directories = [view.directory for view in await views_of(transport, asked)]
+    directories = [view.directory for view in await views_of(transport, queried)]
     later = max(directories, key=lambda directory: directory.version, default=None)
     if later is not None and later.version <= survivor.directory.version:
         later = None

@@ -42,7 +42,7 @@ class ShardOutcomes(NamedTuple):
     """The shards that a recovery from one survivor would or might lose."""
 
     node: str
-    stands_at: int  # the configuration at the end of the survivor's log
+    at_config: int  # the configuration at the end of the survivor's log
     newest: int  # the controller's newest configuration
     emptied: tuple[ForgottenShard, ...]  # shards that will restart empty
     unsure: tuple[tuple[ForgottenShard, GroupId], ...]
@@ -66,22 +66,22 @@ def shard_outcomes(
     nshards = len(history[0].shards) if history else max(records, default=-1) + 1
     for number in range(nshards):
         shard = ShardId(number)
-        fate = _Walk(gid, shard, known).along(records.get(shard), history)
-        if fate is not None and fate[1] is None:
-            emptied.append(fate[0])
-        elif fate is not None and fate[1] is not None:
-            unsure.append((fate[0], fate[1]))
+        outcome = _Walk(gid, shard, known).along(records.get(shard), history)
+        if outcome is not None and outcome[1] is None:
+            emptied.append(outcome[0])
+        elif outcome is not None and outcome[1] is not None:
+            unsure.append((outcome[0], outcome[1]))
     newest = history[-1].number if history else survivor.config_number
     return ShardOutcomes(
         survivor.node, survivor.config_number, newest, tuple(emptied), tuple(unsure)
     )
 
 
-def _by_shard(stands: ShardStates) -> dict[int, ShardState]:
-    return {one.shard: one for one in stands.shards}
+def _by_shard(shard_states: ShardStates) -> dict[int, ShardState]:
+    return {one.shard: one for one in shard_states.shards}
 
 
-_Fate = tuple[ForgottenShard, GroupId | None]
+_Outcome = tuple[ForgottenShard, GroupId | None]
 """A shard with None if it will restart empty, or with the group that would know if it may."""
 
 
@@ -95,9 +95,9 @@ class _Walk:
         others: Mapping[GroupId, Mapping[int, ShardState] | None],
     ) -> None:
         self._gid, self._shard, self._others = gid, shard, others
-        self._fate: _Fate | None = None
+        self._outcome: _Outcome | None = None
 
-    def along(self, record: ShardState | None, history: Iterable[ShardConfig]) -> _Fate | None:
+    def along(self, record: ShardState | None, history: Iterable[ShardConfig]) -> _Outcome | None:
         left = 0  # the last configuration in which the shard left the group
         if record is not None and record.phase == Phase.ARRIVING:
             self._comes(ConfigNumber(record.number), GroupId(record.peer), left)
@@ -106,53 +106,57 @@ class _Walk:
         for config in history:
             owner, source = config.shards[self._shard], config.previous[self._shard]
             if source == NO_GROUP:
-                self._fate = None  # The shard had no owner, or was already abandoned.
+                self._outcome = None  # The shard had no owner, or was already abandoned.
             elif owner == self._gid and source != self._gid:
                 self._comes(config.number, source, left)
             elif source == self._gid and owner not in (self._gid, NO_GROUP):
                 left = config.number
                 self._goes(left)
-        return self._fate
+        return self._outcome
 
     def _comes(self, number: ConfigNumber, source: GroupId, left: int) -> None:
         """Handle the shard's arrival from a source that may or may not still have it."""
         forgotten = ForgottenShard(self._shard, number, source)
         if source not in self._others:
-            self._fate = (forgotten, None)
+            self._outcome = (forgotten, None)
             return
-        stands = self._others[source]
-        if stands is None:
-            self._fate = (forgotten, source)
+        shard_states = self._others[source]
+        if shard_states is None:
+            self._outcome = (forgotten, source)
             return
-        there = self._record(stands)
+        there = self._record(shard_states)
         if there.number > number or (there.number == number and there.phase == Phase.ABSENT):
-            self._fate = (forgotten, None)
+            self._outcome = (forgotten, None)
         # Otherwise the source has yet to receive the shard that restarts empty here.
         elif there.taken >= left:
-            self._fate = None
+            self._outcome = None
 
     def _goes(self, number: int) -> None:
         """Handle the shard's departure. Nothing is lost if any later owner received it."""
-        if self._fate is None:
+        if self._outcome is None:
             return
-        told = [stands for stands in self._others.values() if stands is not None]
-        if any(self._record(stands).taken >= number for stands in told):
-            self._fate = None
+        reports = [
+            shard_states for shard_states in self._others.values() if shard_states is not None
+        ]
+        if any(self._record(shard_states).taken >= number for shard_states in reports):
+            self._outcome = None
             return
-        silent = next((gid for gid, stands in self._others.items() if stands is None), None)
+        silent = next(
+            (gid for gid, shard_states in self._others.items() if shard_states is None), None
+        )
         if silent is not None:
-            self._fate = (self._fate[0], silent)
+            self._outcome = (self._outcome[0], silent)
 
-    def _record(self, stands: Mapping[int, ShardState]) -> ShardState:
-        return stands.get(self._shard, ShardState(self._shard, Phase.ABSENT, 0, 0, 0))
+    def _record(self, shard_states: Mapping[int, ShardState]) -> ShardState:
+        return shard_states.get(self._shard, ShardState(self._shard, Phase.ABSENT, 0, 0, 0))
 
 
 def describe_shard_outcomes(found: ShardOutcomes) -> list[str]:
     """Return one line for each configuration and source from which forgotten shards came."""
     lines = []
-    if found.stands_at < found.newest:
+    if found.at_config < found.newest:
         lines.append(
-            f"{found.node} is out of date: its log ends at configuration {found.stands_at}, "
+            f"{found.node} is out of date: its log ends at configuration {found.at_config}, "
             f"but the newest is {found.newest}"
         )
     for (number, source), shards in _gathered(found.emptied).items():
@@ -163,7 +167,7 @@ def describe_shard_outcomes(found: ShardOutcomes) -> list[str]:
         )
     silent = dict.fromkeys(group for _, group in found.unsure)
     for group in silent:
-        of_it = [one for one, told_by in found.unsure if told_by == group]
+        of_it = [one for one, reporter in found.unsure if reporter == group]
         for (number, source), shards in _gathered(of_it).items():
             lines.append(
                 f"MAY RESTART EMPTY: {shards}, received from group {source} in configuration "

@@ -30,11 +30,11 @@ from shardkv.errors import Unavailable
 from shardkv.protocol.admin import SUPERSEDED
 from shardkv.protocol.recovery import (
     LEFT,
-    REBIRTH,
+    RECREATE_GROUP,
     RETIRE,
     AskLeft,
-    Rebirth,
-    Reborn,
+    GroupRecreated,
+    RecreateGroup,
     Retire,
     Retired,
     SurvivingReplica,
@@ -185,10 +185,10 @@ class Recoverer(Survivors):
         born = leader or sole_leader(CONTROLLER, (await self.left(CONTROLLER))[0])
         # A group that has assigned 1,000 replica IDs on its own may be updated once too often,
         # which only skips more numbers.
-        births = born.replica // IDS_SKIPPED if born is not None else 0
+        recoveries = born.replica // IDS_SKIPPED if born is not None else 0
         kept, heard = await client.access(), await newest_users(self._transport, self._addresses)
         knows_all = not lacks and kept.version >= heard.version
-        if knows_all and leader is not None and has_recovery_marker(view.directory, births):
+        if knows_all and leader is not None and has_recovery_marker(view.directory, recoveries):
             return False
         directory = view.directory if lacks.directory is None else lacks.directory
         configs = lacks.configs or (view.config,)
@@ -206,12 +206,12 @@ class Recoverer(Survivors):
             self._progress(f"restored version {users.version} of the user table, the newest known")
         view = await client.newest()
         await client.change(
-            Adopt(View(view.config, with_recovery_marker(view.directory, births)))
+            Adopt(View(view.config, with_recovery_marker(view.directory, recoveries)))
         )  # The marker records that the recovery is complete.
         return True
 
     async def _bootstrap_survivor(self, choice: SurvivingReplica, uuid: GroupUuid) -> None:
-        command = Rebirth(
+        command = RecreateGroup(
             choice.gid,
             choice.boot,
             choice.uuid,
@@ -220,7 +220,7 @@ class Recoverer(Survivors):
             choice.last_term,
             uuid,
         )
-        await self._ask(choice.node, REBIRTH, command, Reborn, STEP_SECONDS)
+        await self._ask(choice.node, RECREATE_GROUP, command, GroupRecreated, STEP_SECONDS)
         self._progress(f"re-created group {choice.gid} on {choice.node}")
 
     async def _come_to(
@@ -257,9 +257,9 @@ class Recoverer(Survivors):
         for one in found:
             if one.node in nodes and one.uuid != leader.uuid:
                 await self._delete(one)
-        wish = GroupSpec(gid, (leader.node, *(node for node in nodes if node != leader.node)))
-        operator = Operator(self._transport, {node: self._nodes[node] for node in wish.nodes})
-        await operator.grow([wish], deadline=deadline, progress=self._progress)
+        spec = GroupSpec(gid, (leader.node, *(node for node in nodes if node != leader.node)))
+        operator = Operator(self._transport, {node: self._nodes[node] for node in spec.nodes})
+        await operator.grow([spec], deadline=deadline, progress=self._progress)
 
     async def retire(self, gid: int, node: str, *, dry_run: bool = False) -> bool:
         """Delete a node's replica of a superseded group, and return whether there was one.

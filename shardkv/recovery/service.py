@@ -28,16 +28,16 @@ from shardkv.diagnosis.ask_nodes import ask
 from shardkv.protocol.admin import SUPERSEDED, rpc_handler
 from shardkv.protocol.recovery import (
     LEFT,
-    REBIRTH,
+    RECREATE_GROUP,
     RETIRE,
-    STANDS,
+    SHARD_STATES,
     AskLeft,
-    AskStands,
-    Rebirth,
-    Reborn,
+    GroupRecreated,
+    RecreateGroup,
     Retire,
     Retired,
     ShardStates,
+    ShardStatesQuery,
     SurvivingReplica,
     voters_of,
 )
@@ -57,7 +57,7 @@ PAUSE_SECONDS: Final = 1.0
 class Groups(Protocol):
     """The node's operations on its replicas."""
 
-    async def rebirth(self, gid: GroupId, uuid: GroupUuid) -> None:
+    async def recreate_group(self, gid: GroupId, uuid: GroupUuid) -> None:
         """Durably convert a replica into the first member of a new group, and start it."""
         ...
 
@@ -69,7 +69,7 @@ class Groups(Protocol):
         """Redirect clients to other nodes after the local controller replica was superseded."""
         ...
 
-    async def stands(self, gid: GroupId, *, whole: bool) -> ShardStates | None:
+    async def shard_states(self, gid: GroupId, *, whole: bool) -> ShardStates | None:
         """Return a local replica's shard states, as applied or, if `whole`, after its whole log."""
         ...
 
@@ -105,8 +105,8 @@ class RecoveryService:
         """Register the RPC handlers and start checking for superseded replicas."""
         self._transport = transport
         transport.serve(LEFT, rpc_handler(AskLeft, self._left))
-        transport.serve(STANDS, rpc_handler(AskStands, self._stands))
-        transport.serve(REBIRTH, rpc_handler(Rebirth, self._rebirth))
+        transport.serve(SHARD_STATES, rpc_handler(ShardStatesQuery, self._shard_states))
+        transport.serve(RECREATE_GROUP, rpc_handler(RecreateGroup, self._recreate_group))
         transport.serve(RETIRE, rpc_handler(Retire, self._retire))
         self._feed.listen(self._look)
         self._asking = start_supervised_task(
@@ -142,30 +142,30 @@ class RecoveryService:
             outgoing=voters_of(core.membership.outgoing),
         )
 
-    async def _stands(self, question: AskStands) -> ShardStates:
+    async def _shard_states(self, question: ShardStatesQuery) -> ShardStates:
         gid = GroupId(question.gid)
         try:
-            stands = await self._groups.stands(gid, whole=bool(question.whole))
+            shard_states = await self._groups.shard_states(gid, whole=bool(question.whole))
         except ReplicaAdvanced:
             raise Refused(
                 "ABORTED", f"this node's replica of group {gid} has advanced; retry"
             ) from None
         except StopReplica as error:
             raise Refused("FAILED_PRECONDITION", str(error)) from None
-        if stands is None:
+        if shard_states is None:
             raise Refused("NOT_FOUND", f"this node has no replica of group {gid}")
-        return stands
+        return shard_states
 
     # Commands
 
-    async def _rebirth(self, command: Rebirth) -> Reborn:
+    async def _recreate_group(self, command: RecreateGroup) -> GroupRecreated:
         gid, uuid = GroupId(command.gid), GroupUuid(command.new_uuid)
         if len(uuid) != 16:
             raise Refused("INVALID_ARGUMENT", "a UUID must be 16 bytes")
         async with self._changing:
             replica = self._meant(gid, command.boot, command.uuid, command.replica, uuid)
             if replica.record.uuid == uuid:
-                return Reborn(replica.id)  # a retry of a completed command
+                return GroupRecreated(replica.id)  # a retry of a completed command
             if gid != CONTROLLER:
                 await self._allowed(gid, uuid)
             self._check_unchanged(replica, command)
@@ -173,8 +173,8 @@ class RecoveryService:
             log.warning(
                 "re-creating group %d from this node's replica with UUID %s", gid, uuid.hex()
             )
-            await self._groups.rebirth(gid, uuid)
-            return Reborn(self._host.replicas[gid].id)
+            await self._groups.recreate_group(gid, uuid)
+            return GroupRecreated(self._host.replicas[gid].id)
 
     def _meant(self, gid: GroupId, boot: int, uuid: bytes, id: int, new: bytes = b"") -> Replica:
         if boot != self._boot:
@@ -217,7 +217,7 @@ class RecoveryService:
                 "ABORTED", f"this node holds a different replica of group {replica.gid}; retry"
             )
 
-    def _check_unchanged(self, replica: Replica, command: Rebirth) -> None:
+    def _check_unchanged(self, replica: Replica, command: RecreateGroup) -> None:
         """Check that the replica matches the command. Do not await between this and stopping it."""
         self._check_still_here(replica)
         core = replica.core
@@ -239,8 +239,8 @@ class RecoveryService:
         async with self._changing:
             replica = self._meant(gid, command.boot, command.uuid, command.replica)
             if gid == CONTROLLER:
-                asked = (self._succeeded_at(to, replica) for to in self._client.endpoints)
-                if not any(await asyncio.gather(*asked)):
+                requests = (self._succeeded_at(to, replica) for to in self._client.endpoints)
+                if not any(await asyncio.gather(*requests)):
                     raise Refused(
                         "FAILED_PRECONDITION",
                         "no responding node has a newer incarnation of group 0",

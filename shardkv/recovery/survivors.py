@@ -20,10 +20,10 @@ from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.protocol.admin import SUPERSEDED, BadAdmin, leader_of
 from shardkv.protocol.recovery import (
     LEFT,
-    STANDS,
+    SHARD_STATES,
     AskLeft,
-    AskStands,
     ShardStates,
+    ShardStatesQuery,
     SurvivingReplica,
 )
 from shardkv.recovery.assessment import (
@@ -116,7 +116,7 @@ class Survivors:
         choice = found.choice
         if choice is None or found.alive or found.gid == CONTROLLER:
             return None
-        survivor = await self._stands(choice.node, found.gid, whole=True)
+        survivor = await self._shard_states(choice.node, found.gid, whole=True)
         if survivor is None or survivor.uuid != choice.uuid:
             return None
         missed = range(survivor.config_number + 1, view.config.number + 1)
@@ -128,7 +128,9 @@ class Survivors:
                 leader = leader_of(gid, seen)
                 meant = leader is not None and leader[1].uuid == record.uuid
                 others[gid] = (
-                    await self._stands(leader[0], gid) if leader is not None and meant else None
+                    await self._shard_states(leader[0], gid)
+                    if leader is not None and meant
+                    else None
                 )
         return shard_outcomes(GroupId(found.gid), survivor, history, others)
 
@@ -142,7 +144,7 @@ class Survivors:
         choice = found.choice
         if found.gid != CONTROLLER or choice is None or found.alive:
             return None
-        survivor = await self._stands(choice.node, CONTROLLER, whole=True)
+        survivor = await self._shard_states(choice.node, CONTROLLER, whole=True)
         if survivor is None or survivor.uuid != choice.uuid:
             return None
         return await find_missed_changes(self._transport, self._addresses, survivor.config_number)
@@ -151,11 +153,13 @@ class Survivors:
     def _addresses(self) -> list[Address]:
         return [Address(node) for node in self._nodes.values()]
 
-    async def _stands(self, node: str, gid: int, *, whole: bool = False) -> ShardStates | None:
+    async def _shard_states(
+        self, node: str, gid: int, *, whole: bool = False
+    ) -> ShardStates | None:
         """Return the group's shard states on a node, or None if the node does not report them."""
         try:
             return await self._ask(
-                node, STANDS, AskStands(gid, int(whole)), ShardStates, STEP_SECONDS
+                node, SHARD_STATES, ShardStatesQuery(gid, int(whole)), ShardStates, STEP_SECONDS
             )
         except (RpcError, BadAdmin):
             return None

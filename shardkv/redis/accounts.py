@@ -153,7 +153,7 @@ class Accounts:
 
     Attributes:
         anybody: The account of unauthenticated clients, or None if the cluster rejects them.
-        trouble: The reason why the cluster has not been reached yet, or None once it has.
+        failure: The reason why the cluster has not been reached yet, or None once it has.
         logins: The number of login attempts by outcome.
         lookups: The number of keys that read commands did not find, and the number that they found.
     """
@@ -169,7 +169,7 @@ class Accounts:
     ) -> None:
         self._store, self._clock, self._rng = store, clock, rng
         self.anybody: Account | None = None
-        self.trouble: ShardKVError | None = Unavailable("the cluster has not been contacted yet")
+        self.failure: ShardKVError | None = Unavailable("the cluster has not been contacted yet")
         self.logins = dict.fromkeys(("ok", "wrong", "slowed"), 0)
         self.lookups = [0, 0]
         self._open: dict[Credential, Account] = {}
@@ -194,11 +194,11 @@ class Accounts:
         try:
             await self._account(tokens.NOBODY)
         except NotLoggedIn:
-            self.trouble = None
+            self.failure = None
         except ShardKVError as error:
-            self.trouble = None if self.trouble is None else error
+            self.failure = None if self.failure is None else error
         else:
-            self.trouble = None
+            self.failure = None
 
     async def login(self, name: str | None, secret: str, address: str) -> Account | None:
         """Authenticate a client by token or password, and return its account.
@@ -326,7 +326,7 @@ class Accounts:
                 # Clients reconnect, and their new account connects to the new cluster.
                 log.warning("closing the connections of %s: %s", account.who.name, error)
                 if account is self.anybody:
-                    self.trouble = error
+                    self.failure = error
                 return
             except NotLoggedIn as error:
                 log.info("the login of %s is no longer valid: %s", account.who.name, error)

@@ -60,7 +60,8 @@ class Request:
         self.answers: asyncio.Future[list[Reply] | None]
         self.answers = asyncio.get_running_loop().create_future()
         self.held: list[bytes] = []  # The request's keys that map to its lane.
-        self.trials: RetryPolicy | None = None  # The deadline of its round, once that has started.
+        # The deadline of its round, once that has started.
+        self.retry_policy: RetryPolicy | None = None
         # Called when a started request is abandoned.
         self.on_abandoned: Callable[[], None] = lambda: None
 
@@ -116,7 +117,7 @@ class CommandBatcher:
 
         def on_timer(granted: float) -> None:
             nonlocal timer
-            extension = 0.0 if request.trials is None else request.trials.extension
+            extension = 0.0 if request.retry_policy is None else request.retry_policy.extension
             if extension - granted > GRACE_SECONDS:  # The round is large and making progress.
                 timer = loop.call_later(extension - granted, on_timer, extension)
             else:
@@ -173,13 +174,13 @@ class CommandBatcher:
         """Run one round. After a conflict, the retry includes newly queued requests."""
         is_whole = any(each.is_whole for each in taken)
         some: list[Request] = []
-        trials = self.runner.start_timeout()
+        retry_policy = self.runner.start_timeout()
 
         def calls() -> list[Call]:
             _fill(taken, lane, is_whole)
             some[:] = _in_order([e for e in taken if e.is_wanted() and not e.answers.done()])
             for each in some:
-                each.trials, each.on_abandoned = trials, stop_if_abandoned
+                each.retry_policy, each.on_abandoned = retry_policy, stop_if_abandoned
             return [call for each in some for call in each.calls]
 
         def is_current() -> bool:
@@ -195,7 +196,9 @@ class CommandBatcher:
             async with asyncio.timeout(None) as scope:
                 try:
                     watched: dict[bytes, int] | None = {} if is_whole else None
-                    answers = await self.runner.run(calls(), watched, calls, is_current, trials)
+                    answers = await self.runner.run(
+                        calls(), watched, calls, is_current, retry_policy
+                    )
                 finally:
                     is_running = False
         except (ErrorReply, InvalidArgument, NotAllowed) as error:  # Nothing was applied.
@@ -223,9 +226,11 @@ class CommandBatcher:
 
 
 def _time_out(request: Request) -> None:
-    if request.trials is not None and request.has_scripts:
+    if request.retry_policy is not None and request.has_scripts:
         return  # A script has its own time limit, which does not count toward the timeout.
-    if request.trials is not None and any(call.command.flags == "write" for call in request.calls):
+    if request.retry_policy is not None and any(
+        call.command.flags == "write" for call in request.calls
+    ):
         request.end(OutcomeUnknown("request timed out: the write may have been applied"))
     else:
         request.end(Unavailable("timed out behind other commands on this key: nothing was done"))

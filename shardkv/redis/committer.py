@@ -55,7 +55,7 @@ class Committer:
         self,
         checks: Sequence[Version],
         writes: Sequence[Written],
-        trials: RetryPolicy,
+        retry_policy: RetryPolicy,
         is_current: Callable[[], bool],
     ) -> tuple[Sequence[int] | None, bytes]:
         """Commit the writes if all versions are unchanged.
@@ -66,7 +66,7 @@ class Committer:
             returned False.
         """
         try:
-            return await self._commit(checks, writes, trials, is_current)
+            return await self._commit(checks, writes, retry_policy, is_current)
         except (NotAllowed, InvalidArgument, DiskFull):
             for home in staged_homes(writes):
                 self._start_background_task(segment_gc.sweep(self._kv, home))
@@ -76,19 +76,19 @@ class Committer:
         self,
         checks: Sequence[Version],
         writes: Sequence[Written],
-        trials: RetryPolicy,
+        retry_policy: RetryPolicy,
         is_current: Callable[[], bool],
     ) -> tuple[Sequence[int] | None, bytes]:
         kv = self._kv
-        if not trials.turn and kv.turns.is_wanted(contended_keys(checks, writes)):
+        if not retry_policy.turn and kv.turns.is_wanted(contended_keys(checks, writes)):
             return None, b""
-        staged = await stage(kv, writes, trials)
+        staged = await stage(kv, writes, retry_policy)
         checks = [*checks, *staged.checks]
         stamped = [self._stamped(write) for write in staged.writes]
         name = b""
         if is_current():
             try:
-                done = await kv.txn(checks, stamped, timeout=trials.left)
+                done = await kv.txn(checks, stamped, timeout=retry_policy.left)
             except CheckFailed as lost:
                 name = _name(checks[lost.check].key)
             except VersionMismatch as lost:

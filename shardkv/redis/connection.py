@@ -411,7 +411,7 @@ class Connection(asyncio.Protocol):
         """Whether the client must authenticate before it can run commands."""
         if self.user is not None or self._default_user is not None:
             return False
-        return not self.passed_cert_check or self.gateway.accounts.trouble is None
+        return not self.passed_cert_check or self.gateway.accounts.failure is None
 
     @property
     def has_run_commands(self) -> bool:
@@ -449,11 +449,11 @@ class Connection(asyncio.Protocol):
         self.set_user(self.user or self._default_user)
         if self.user is not None or name in NO_AUTH_COMMANDS or name not in SERVED:
             return
-        trouble = self.gateway.accounts.trouble
-        if trouble is None or not self.passed_cert_check:
+        failure = self.gateway.accounts.failure
+        if failure is None or not self.passed_cert_check:
             raise ErrorReply(NO_AUTH)
         if name not in WHILE_LOADING:
-            raise loading(trouble)
+            raise loading(failure)
 
     def close_gracefully(self) -> None:
         """Close the connection after replying to its in-flight commands."""
@@ -944,13 +944,15 @@ class Connection(asyncio.Protocol):
 
     async def _watch(self, names: Sequence[bytes]) -> Sequence[Reply]:
         new = [name for name in names if name not in self._transaction.watched]
-        lives, failure = await for_each_key(self.account.kv.life, new)
+        ttl_results, failure = await for_each_key(self.account.kv.get_ttl, new)
         if failure is not None:
             # The client has pipelined more commands, since WATCH never fails in Redis.
             if self._requests or self._unparsed:
                 self._transaction.fail_watch()
             raise failure
-        self._transaction.watch({name: life.version for name, life in lives.items()})
+        self._transaction.watch(
+            {name: ttl_result.version for name, ttl_result in ttl_results.items()}
+        )
         return [OK]
 
     async def _execute_transaction(

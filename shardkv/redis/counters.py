@@ -63,24 +63,24 @@ class Counters:
         Raises:
             NotANumber: Redis would not accept the value, or the sum overflows.
         """
-        trials, expected = self._kv.trials(None), self._expectation(name)
+        retry_policy, expected = self._kv.retry_policy(None), self._expectation(name)
         for _ in range(ATTEMPTS):
             if self._time() < expected.contended_until:
                 break
             if expected.is_refuted or not (expected.is_reliable or name in self._adding):
-                await self._refresh(name, expected, trials.left)
+                await self._refresh(name, expected, retry_policy.left)
             before, expected.value = expected.value, (expected.value or 0) + number
             check = Version(name, 0) if before is None else Value(name, b"%d" % before)
             generation = expected.generation
             with suppress(CheckFailed):
-                return await self._send(name, number, [check], trials.left)
+                return await self._send(name, number, [check], retry_policy.left)
             expected.is_refuted |= generation == expected.generation
         else:
             expected.contended_until = self._time() + CONTENDED_SECONDS
         expected.is_reliable = False
         if name not in self._adding:
-            await self._read(name, trials.left)
-        return await self._send(name, number, (), trials.left)
+            await self._read(name, retry_policy.left)
+        return await self._send(name, number, (), retry_policy.left)
 
     def _expectation(self, name: bytes) -> _Expectation:
         expected = self._known.setdefault(slot := crc32(name), _Expectation())

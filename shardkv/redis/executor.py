@@ -98,7 +98,7 @@ class CommandExecutor:
         watched: Mapping[bytes, int] | None = None,
         next_calls: Callable[[], Sequence[Call]] | None = None,
         is_current: Callable[[], bool] = lambda: True,
-        trials: RetryPolicy | None = None,
+        retry_policy: RetryPolicy | None = None,
     ) -> list[Reply] | None:
         """Run the commands in order and return their replies, any of which may be an `ErrorReply`.
 
@@ -109,7 +109,7 @@ class CommandExecutor:
                 commands to run in the next attempt.
             is_current: Called before each commit. If it returns False, some of the commands must no
                 longer run, and the attempt counts as a conflict.
-            trials: The result of `start_timeout`, for a caller that follows the deadline.
+            retry_policy: The result of `start_timeout`, for a caller that follows the deadline.
 
         Returns:
             The replies, or None if a watched key has changed.
@@ -118,7 +118,7 @@ class CommandExecutor:
             ErrorReply: The commands cannot be run. Nothing was applied.
             ShardKVError: The store returned an error.
         """
-        trials, bumped_at = trials or self.start_timeout(), self._time()
+        retry_policy, bumped_at = retry_policy or self.start_timeout(), self._time()
         cached = self._cached_rows(calls) if not watched else {}
         seen = dict(cached)
         has_run, seed = False, self._clock()
@@ -129,9 +129,11 @@ class CommandExecutor:
                 attempted = self._time()
                 wanted = [name for name in found_before if name not in snapshot]
                 await self.reader.read(
-                    dict.fromkeys([*keys_to_read(calls, seen), *wanted]), seen, trials
+                    dict.fromkeys([*keys_to_read(calls, seen), *wanted]), seen, retry_policy
                 )
-                ran, refusal = await self._evaluate(calls, seen, cached, watched, trials, seed)
+                ran, refusal = await self._evaluate(
+                    calls, seen, cached, watched, retry_policy, seed
+                )
                 has_run = has_run or any(call.name in SCRIPTS for call in calls)
                 if watched and _was_created(watched, seen):
                     return None
@@ -144,7 +146,9 @@ class CommandExecutor:
                     self._count_lookups(calls, seen)
                     return answers
                 begun = self._time()
-                versions, lost = await self._committer.commit(checks, writes, trials, is_current)
+                versions, lost = await self._committer.commit(
+                    checks, writes, retry_policy, is_current
+                )
                 if versions is not None:
                     if refusal is not None:
                         raise refusal
@@ -158,17 +162,17 @@ class CommandExecutor:
                 found_before = [name for name in used if has_run and is_loaded(seen.get(name))]
                 seen, cached, snapshot = _segments_in(seen), {}, {}
                 if lost and not writes and len(checks) > TRANSACTION_OPERATIONS_MAX:
-                    snapshot = await read_locked(self._kv, checks, self.reader.read, trials)
+                    snapshot = await read_locked(self._kv, checks, self.reader.read, retry_policy)
                     seen.update(snapshot)
                     continue  # Commands that arrived since must not read from this snapshot.
                 if lost and writes and self._time() - bumped_at > STARVATION_SECONDS:
-                    await self._bump_version(lost, trials)
+                    await self._bump_version(lost, retry_policy)
                     bumped_at = self._time()
                 else:
-                    await self._back_off(used, trials, self._time() - begun)
+                    await self._back_off(used, retry_policy, self._time() - begun)
                 calls = calls if next_calls is None else next_calls()
         finally:
-            self._kv.turns.leave(trials.turn)
+            self._kv.turns.leave(retry_policy.turn)
 
     async def _evaluate(
         self,
@@ -176,7 +180,7 @@ class CommandExecutor:
         seen: dict[bytes, ReadRow],
         cached: Mapping[bytes, ReadRow],
         watched: Mapping[bytes, int] | None,
-        trials: RetryPolicy,
+        retry_policy: RetryPolicy,
         seed: float,
     ) -> tuple[RunResult, ErrorReply | None]:
         """Run the commands until no row is missing. See `_run_scripts` for the result.
@@ -187,21 +191,21 @@ class CommandExecutor:
         """
         while True:
             try:
-                ran, refusal = await self._run_once(calls, seen, watched, trials, seed)
+                ran, refusal = await self._run_once(calls, seen, watched, retry_policy, seed)
                 if heads := self._committer.unread_heads(ran.writes, seen):
-                    await self.reader.read(heads, seen, trials)
+                    await self.reader.read(heads, seen, retry_policy)
                     continue
                 if ran.missing and _may_write(calls):
-                    await self.reader.read(ran.missing, seen, trials)
+                    await self.reader.read(ran.missing, seen, retry_policy)
                     continue
                 if not ran.missing and (ran.writes or not cached):
                     return ran, refusal
-                is_current = await self.reader.validate(cached, seen, trials, ran.missing)
+                is_current = await self.reader.validate(cached, seen, retry_policy, ran.missing)
                 if is_current and not ran.missing:
                     return ran, refusal
             except ErrorReply:  # A cached value may exceed a limit that the current one meets.
                 drop_segments(seen)
-                if await self.reader.validate(cached, seen, trials):
+                if await self.reader.validate(cached, seen, retry_policy):
                     raise
             cached = {}
 
@@ -210,12 +214,12 @@ class CommandExecutor:
         calls: Sequence[Call],
         seen: dict[bytes, ReadRow],
         watched: Mapping[bytes, int] | None,
-        trials: RetryPolicy,
+        retry_policy: RetryPolicy,
         seed: float,
     ) -> tuple[RunResult, ErrorReply | None]:
         """Run the commands on these rows. See `_run_scripts` for the result."""
-        await self.reader.read(_channels_to_count(calls, seen), seen, trials)
-        with trials.uncounted():  # Commands and scripts have their own limits.
+        await self.reader.read(_channels_to_count(calls, seen), seen, retry_policy)
+        with retry_policy.uncounted():  # Commands and scripts have their own limits.
             if any(call.name in SCRIPTS for call in calls):
                 return await self._run_scripts(calls, seen, watched)
             return self._run_commands(calls, seen, watched, seed)
@@ -240,7 +244,7 @@ class CommandExecutor:
         self.pace.won(names, since)
         self.on_commit(names)
 
-    async def _bump_version(self, name: bytes, trials: RetryPolicy) -> None:
+    async def _bump_version(self, name: bytes, retry_policy: RetryPolicy) -> None:
         """Increment a key's version without changing anything else, to end starvation.
 
         A gateway that has the value cached always beats one that must read it. After this write,
@@ -249,14 +253,16 @@ class CommandExecutor:
         Raises:
             Unavailable: The deadline has passed.
         """
-        trials.pause()
+        retry_policy.pause()
         # The key may be missing, for example. The next attempt reports any real error.
         with suppress(ShardKVError):
             await self._kv.txn(
-                [Version(name)], [Append(name, b"", None, KEEP)], timeout=trials.left
+                [Version(name)], [Append(name, b"", None, KEEP)], timeout=retry_policy.left
             )
 
-    async def _back_off(self, names: Sequence[bytes], trials: RetryPolicy, took: float) -> None:
+    async def _back_off(
+        self, names: Sequence[bytes], retry_policy: RetryPolicy, took: float
+    ) -> None:
         """Back off after a failed commit that took `took` seconds.
 
         The backoff does not grow, because a competing gateway leaves only short gaps
@@ -265,10 +271,10 @@ class CommandExecutor:
         Raises:
             Unavailable: The deadline has passed.
         """
-        if not trials.turn or not set(names) <= set(trials.turn):
-            await next_turn(self._kv, names, trials)
+        if not retry_policy.turn or not set(names) <= set(retry_policy.turn):
+            await next_turn(self._kv, names, retry_policy)
             return
-        trials.pause()
+        retry_policy.pause()
         await asyncio.sleep(self._kv.rng.uniform(0, min(took / 2, BACKOFF_SECONDS_MAX)))
 
     def _count_lookups(self, calls: Sequence[Call], seen: Mapping[bytes, ReadRow]) -> None:
@@ -302,7 +308,7 @@ class CommandExecutor:
         is_batch = watched is None and len(calls) > 1
         source = ScriptRows(
             seen,
-            lambda names, into: self.reader.read(names, into, self._kv.trials(None)),
+            lambda names, into: self.reader.read(names, into, self._kv.retry_policy(None)),
             ROWS_BYTES_MAX,
             may_list=not is_batch,
         )
@@ -341,7 +347,7 @@ class CommandExecutor:
 
     def start_timeout(self) -> RetryPolicy:
         """Return the deadline of a run that starts now. Large runs extend it."""
-        return self._kv.trials(None)
+        return self._kv.retry_policy(None)
 
     async def close(self) -> None:
         await self._committer.close()

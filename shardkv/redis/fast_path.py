@@ -61,23 +61,23 @@ def begin(
         return None  # Only the slow path reads segments and cleans them up.
     if call.command.flags == "readonly":
         if call.name in TTL_COMMANDS:
-            life = kv.asked_life(name)
+            ttl_result = kv.start_get_ttl(name)
             return PendingCall(
-                life,
+                ttl_result,
                 lambda row: _reply_from_read(call, name, b"" if row.version else None, row, clock),
             )
         if known is not None:
             return PendingCall(
-                kv.asked_life(name),
-                lambda life: _reply_from_cache(call, name, life, clock, cache),
+                kv.start_get_ttl(name),
+                lambda ttl_result: _reply_from_cache(call, name, ttl_result, clock, cache),
             )
         return PendingCall(
-            kv.asked(name),
+            kv.start_get(name),
             lambda row: _reply_from_read(call, name, row.value, row, clock, cache),
         )
     if call.name == "set" and len(call.args) == 2:
         begun: PendingCall | None = PendingCall(
-            kv.asked_put(name, checked_value(call.args[1])), _ok
+            kv.start_put(name, checked_value(call.args[1])), _ok
         )
     else:
         begun = _begin_write(kv, call, name, clock, counters)
@@ -97,8 +97,8 @@ def begin_plain(
     if cache.look(name) is not None or name in cache.large:
         return None
     if value is None:
-        return PendingCall(kv.asked(name), _text)
-    return PendingCall(kv.asked_put(name, checked_value(value)), _ok)
+        return PendingCall(kv.start_get(name), _text)
+    return PendingCall(kv.start_put(name, checked_value(value)), _ok)
 
 
 def _text(row: RowWithTtl) -> Reply:
@@ -128,14 +128,14 @@ def _reply_from_read(
 
 
 def _reply_from_cache(
-    call: Call, name: bytes, life: TtlResult, clock: Callable[[], float], cache: ValueCache
+    call: Call, name: bytes, ttl_result: TtlResult, clock: Callable[[], float], cache: ValueCache
 ) -> Reply:
     """Return the command's reply for a cached row, if its version is still current."""
     known = cache.look(name)
-    if known is None or known.row.version != life.version:
+    if known is None or known.row.version != ttl_result.version:
         raise NeedsSlowPath
     now = clock()
-    row = known.row._replace(ends=expiry_from_ttl(life.left_ms, now))
+    row = known.row._replace(ends=expiry_from_ttl(ttl_result.left_ms, now))
     return _run_on_row(call, name, row, now, cache)
 
 

@@ -104,12 +104,14 @@ class Gateway:
         clients cannot lock users out.
         """
         if len(self.connections) >= CONNECTIONS_MAX:
-            stranger = next((each for each in self.connections.values() if each.needs_auth), None)
+            unauthenticated = next(
+                (each for each in self.connections.values() if each.needs_auth), None
+            )
             self.connections_refused += 1
-            if stranger is None:
+            if unauthenticated is None:
                 return 0
-            self.disconnected(stranger)
-            stranger.abort()
+            self.disconnected(unauthenticated)
+            unauthenticated.abort()
         self.connections_made += 1
         self.connections[self.connections_made] = connection
         return self.connections_made
@@ -162,11 +164,11 @@ async def serving(
     accounts = gateway.accounts
     try:
         await accounts.look()
-        if accounts.trouble is not None:
-            if not isinstance(accounts.trouble, Unavailable):
-                raise accounts.trouble
+        if accounts.failure is not None:
+            if not isinstance(accounts.failure, Unavailable):
+                raise accounts.failure
             log.warning(
-                "replying LOADING to clients until the cluster is reachable: %s", accounts.trouble
+                "replying LOADING to clients until the cluster is reachable: %s", accounts.failure
             )
         gateway.tasks.add(asyncio.ensure_future(_keep_looking(accounts)))
         yield gateway
@@ -189,7 +191,7 @@ async def _listening(
             )
             gateway.port = server.sockets[0].getsockname()[1]
             return server
-        secured = TlsPort(lambda: Connection(gateway), tls, strangers_max=CONNECTIONS_MAX)
+        secured = TlsPort(lambda: Connection(gateway), tls, handshakes_max=CONNECTIONS_MAX)
         await secured.open(host, port, backlog=BACKLOG)
         gateway.port = port
         return secured
@@ -205,8 +207,8 @@ def cannot_listen(address: str, error: OSError) -> CannotListen:
 
 async def _keep_looking(accounts: Accounts) -> None:
     while True:
-        was_loading = accounts.trouble is not None
+        was_loading = accounts.failure is not None
         await asyncio.sleep(LOOK_SECONDS if was_loading else CLOSED_SECONDS)
         await accounts.look()
-        if was_loading and accounts.trouble is None:
+        if was_loading and accounts.failure is None:
             log.info("connected to the cluster")

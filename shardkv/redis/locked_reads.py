@@ -21,7 +21,7 @@ async def read_locked(
     kv: Clerk,
     checks: Sequence[Version],
     read: Callable[[Sequence[bytes], dict[bytes, ReadRow], RetryPolicy], Awaitable[None]],
-    trials: RetryPolicy,
+    retry_policy: RetryPolicy,
 ) -> dict[bytes, ReadRow]:
     """Read the keys of these checks at one instant. Return no rows if that failed.
 
@@ -34,7 +34,7 @@ async def read_locked(
         ErrorReply: `read` raised it.
         Unavailable: The deadline has passed.
     """
-    trials.pause()
+    retry_policy.pause()
     exists = {octets(key, "key"): version != 0 for key, version in checks}
     rows: dict[bytes, ReadRow] = {}
     refusals: list[ErrorReply] = []
@@ -42,12 +42,12 @@ async def read_locked(
     async def attempt() -> None:
         rows.clear()
         try:
-            await read(list(exists), rows, trials)
+            await read(list(exists), rows, retry_policy)
         except ErrorReply as refusal:  # The coordinator must still release the locks.
             refusals.append(refusal)
 
     with suppress(CheckFailed, OutcomeUnknown):  # Nothing is written, whatever the outcome.
-        await kv.read_locked(exists, attempt, timeout=trials.left)
+        await kv.read_locked(exists, attempt, timeout=retry_policy.left)
         if refusals:
             raise refusals[0]
         return rows

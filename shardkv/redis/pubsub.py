@@ -46,7 +46,7 @@ PATTERNS_MAX: Final = 1_000
 """Maximum number of patterns per user and gateway. Each message is matched against all of them."""
 NARROW_SOURCES_MAX: Final = 64
 """Beyond this many watches, a new watch is widened to a prefix shared with other watches."""
-ALIKE: Final = 16
+SHARED_PREFIX_WATCHES: Final = 16
 """The number of existing watches whose prefixes a widened watch must cover.
 
 Applications that wait for results often use one channel per result.
@@ -194,18 +194,18 @@ class Subscriber:
             self._send(message)
 
     def _unsubscribe(self, word: bytes, topics: Sequence[Topic], may_return: bool) -> None:
-        told = []
+        replies = []
         for topic in topics or [t for t in self.topics if t.is_pattern == word.startswith(b"p")]:
             if topic in self.topics:
                 self.topics[topic].remove(self, topic)
                 if may_return:  # A queued SUBSCRIBE must not repeat what was delivered until now.
                     self._left.pop(topic, None)
                     self._left[topic] = self._clock()
-            told.append(Push([word, topic.name, len(self.topics)]))
+            replies.append(Push([word, topic.name, len(self.topics)]))
         if not may_return or len(self._left) > TOPICS_MAX:
             self._left.clear()
             self.barrier()
-        self._hold().append(_encoded(told or [Push([word, None, len(self.topics)])]))
+        self._hold().append(_encoded(replies or [Push([word, None, len(self.topics)])]))
 
     async def _subscribe(
         self, channels: "Channels", word: bytes, topics: Sequence[Topic], since: float
@@ -214,23 +214,23 @@ class Subscriber:
             del self._left[oldest]
         new = [topic for topic in dict.fromkeys(topics) if topic not in self.topics]
         sources = await channels.watched(new)
-        told = []
+        replies = []
         for topic in topics:
             if topic not in self.topics:
                 channels.add(self, topic, sources[topic])
-            told.append(Push([word, topic.name, len(self.topics)]))
+            replies.append(Push([word, topic.name, len(self.topics)]))
         missed = channels.passed({topic: self._left.get(topic, since) for topic in new})
         held = self._hold()
         at = len(held)
         try:
-            told += await channels.fetch(missed)
+            replies += await channels.fetch(missed)
         except (ErrorReply, ShardKVError):
             # Messages for the new topics are already held, so the command cannot simply fail.
             held.clear()
             self.leave()
             self.end(ErrorReply("ERR the subscription has missed messages; subscribe again"))
             raise
-        held.insert(at, _encoded(told))
+        held.insert(at, _encoded(replies))
 
 
 class _Source:
@@ -262,13 +262,15 @@ class _Source:
         return found[::-1]
 
     def tell(self, channel: bytes, text: bytes, audience: Tally) -> None:
-        told = [(_message(Topic(channel, False), channel, text), [*self.channels.get(channel, ())])]
-        told += [
+        deliveries = [
+            (_message(Topic(channel, False), channel, text), [*self.channels.get(channel, ())])
+        ]
+        deliveries += [
             (_message(Topic(pattern, True), channel, text), [*subscribers])
             for pattern, subscribers in self.patterns.items()
             if audience.matches(pattern, channel)
         ]
-        for message, subscribers in told:
+        for message, subscribers in deliveries:
             if subscribers:
                 data = _encoded([message])
                 for subscriber in subscribers:
@@ -408,7 +410,7 @@ class Channels:
             )
         if may_widen and len(self._sources) >= NARROW_SOURCES_MAX:
             shared = [commonprefix([prefix, k]) for k in self._sources]  # noqa: RUF071  (bytes)
-            prefix = prefix[: sorted(map(len, shared))[-ALIKE]]
+            prefix = prefix[: sorted(map(len, shared))[-SHARED_PREFIX_WATCHES]]
         source = self._sources[prefix] = _Source(prefix)
         task = source.task = asyncio.ensure_future(self._follow(source))
         self._tasks.add(task)

@@ -42,7 +42,7 @@ class RowReader:
         self.list_keys: Callable[[bytes], Awaitable[ReadRow]] = _no_listing
 
     async def read(
-        self, names: Iterable[bytes], seen: dict[bytes, ReadRow], trials: RetryPolicy
+        self, names: Iterable[bytes], seen: dict[bytes, ReadRow], retry_policy: RetryPolicy
     ) -> None:
         """Read the current rows of these keys into `seen`, up to `READ_AT_ONCE` concurrently.
 
@@ -52,13 +52,13 @@ class RowReader:
             ErrorReply: The rows in `seen` exceed `ROWS_BYTES_MAX`.
         """
         todo = list(names)
-        trials.allow(extra_seconds(len(seen) + len(todo)))
+        retry_policy.allow(extra_seconds(len(seen) + len(todo)))
         size = sum([len(row.data or b"") for row in seen.values()]) if todo else 0
         for at in range(0, len(todo), READ_AT_ONCE):
             some = todo[at : at + READ_AT_ONCE]
             # The timeout is for outages. A large read is limited by its size instead.
-            with trials.uncounted() if len(todo) > READ_AT_ONCE else nullcontext():
-                found = await self._rows(some, seen, trials)
+            with retry_policy.uncounted() if len(todo) > READ_AT_ONCE else nullcontext():
+                found = await self._rows(some, seen, retry_policy)
             for name, row in zip(some, found, strict=True):
                 if isinstance(row, BaseException):
                     raise row
@@ -71,7 +71,7 @@ class RowReader:
         self,
         cached: Mapping[bytes, ReadRow],
         seen: dict[bytes, ReadRow],
-        trials: RetryPolicy,
+        retry_policy: RetryPolicy,
         missing: Iterable[bytes] = (),
     ) -> bool:
         """Read cached rows again, and return whether a run on them had the current values.
@@ -82,7 +82,7 @@ class RowReader:
         Args:
             missing: More keys to read in the same request.
         """
-        await self.read([*cached, *missing], seen, trials)
+        await self.read([*cached, *missing], seen, retry_policy)
         now = self._clock()
         is_current = all(
             row.version == seen[name].version
@@ -94,17 +94,17 @@ class RowReader:
         return is_current
 
     async def _rows(
-        self, names: Sequence[bytes], seen: Mapping[bytes, ReadRow], trials: RetryPolicy
+        self, names: Sequence[bytes], seen: Mapping[bytes, ReadRow], retry_policy: RetryPolicy
     ) -> Sequence[ReadRow | BaseException]:
         if len(names) == 1:  # This needs no task.
-            return [await self._row(names[0], seen.get(names[0]), trials, False)]
+            return [await self._row(names[0], seen.get(names[0]), retry_policy, False)]
         # Reads of the same kind share a request, so a head and its segments all use a plain read.
         is_mixed = len(set(map(is_immutable, names))) > 1
-        reads = [self._row(name, seen.get(name), trials, is_mixed) for name in names]
+        reads = [self._row(name, seen.get(name), retry_policy, is_mixed) for name in names]
         return await asyncio.gather(*reads, return_exceptions=True)
 
     async def _row(
-        self, name: bytes, known: ReadRow | None, trials: RetryPolicy, is_plain: bool
+        self, name: bytes, known: ReadRow | None, retry_policy: RetryPolicy, is_plain: bool
     ) -> ReadRow:
         """Return a key's current row.
 
@@ -117,16 +117,16 @@ class RowReader:
         if name.startswith(LISTINGS):
             return await self.list_keys(name)
         if is_immutable(name):
-            return self._cache.segment(name) or await self._segment(name, trials, is_plain)
+            return self._cache.segment(name) or await self._segment(name, retry_policy, is_plain)
         if known is None or known.value is None:
             entry = self._cache.take(name)
             known = None if entry is None else entry.row
         if known is not None and not is_plain:
-            ttl = await self._kv.life(name, timeout=trials.left)
+            ttl = await self._kv.get_ttl(name, timeout=retry_policy.left)
             if ttl.version == known.version:
                 return known._replace(ends=expiry_from_ttl(ttl.left_ms, self._clock()))
         try:
-            row = await self._kv.get_with_ttl(name, timeout=trials.left)
+            row = await self._kv.get_with_ttl(name, timeout=retry_policy.left)
         except IsAFile:
             return A_FILE
         self._cache.large.note(name, row.value)
@@ -135,7 +135,7 @@ class RowReader:
             return known._replace(ends=ends)
         return ReadRow(row.value, row.version, ends)
 
-    async def _segment(self, name: bytes, trials: RetryPolicy, is_plain: bool) -> ReadRow:
+    async def _segment(self, name: bytes, retry_policy: RetryPolicy, is_plain: bool) -> ReadRow:
         """Read a segment, and decode it once for all the runs that will use it.
 
         A segment never changes, so any replica that has it may serve it. Only the leader can say
@@ -144,10 +144,10 @@ class RowReader:
         data, version = None, 0
         if not is_plain:
             with suppress(TooStale):
-                data, version = await self._kv.near_row_of(name, trials.left)
+                data, version = await self._kv.near_row_of(name, retry_policy.left)
         if data is None:
             with suppress(IsAFile):  # Another program has replaced the segment.
-                data, version, _ = await self._kv.get_with_ttl(name, timeout=trials.left)
+                data, version, _ = await self._kv.get_with_ttl(name, timeout=retry_policy.left)
         row = ReadRow(data, version, None, Segment(data))
         if data is not None:
             self._cache.keep(name, row, 0.0)

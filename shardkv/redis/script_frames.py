@@ -42,15 +42,15 @@ def encode_calls(
     now: float,
     watched: Mapping[bytes, int],
 ) -> bytes:
-    asked = [(call.name, list(call.args), call.db) for call in calls]
-    return msgpack.packb((asked, _plain_rows(seen), now, dict(watched)))
+    packed_calls = [(call.name, list(call.args), call.db) for call in calls]
+    return msgpack.packb((packed_calls, _plain_rows(seen), now, dict(watched)))
 
 
 def decode_calls(
     data: bytes,
 ) -> tuple[list[Call], dict[bytes, ReadRow], float, dict[bytes, int]]:
-    asked, rows, now, watched = msgpack.unpackb(data, strict_map_key=False)
-    return [Call(*call) for call in asked], _read_rows(rows), now, watched
+    packed_calls, rows, now, watched = msgpack.unpackb(data, strict_map_key=False)
+    return [Call(*call) for call in packed_calls], _read_rows(rows), now, watched
 
 
 def encode_row_request(request: RowRequest) -> bytes:

@@ -33,7 +33,7 @@ class Staged(NamedTuple):
     """The keys that were written, which are garbage if the commit is rejected."""
 
 
-async def stage(kv: Clerk, writes: Sequence[Written], trials: RetryPolicy) -> Staged:
+async def stage(kv: Clerk, writes: Sequence[Written], retry_policy: RetryPolicy) -> Staged:
     """Write the new segments among these writes now, if they are too many for the transaction.
 
     Raises:
@@ -48,12 +48,14 @@ async def stage(kv: Clerk, writes: Sequence[Written], trials: RetryPolicy) -> St
     try:
         for home in homes:
             if home in new_homes:
-                versions[home] = await kv.put(home, new_homes[home], timeout=trials.left)
-            version = versions.get(home) or (await kv.life(home, timeout=trials.left)).version
+                versions[home] = await kv.put(home, new_homes[home], timeout=retry_policy.left)
+            version = (
+                versions.get(home) or (await kv.get_ttl(home, timeout=retry_policy.left)).version
+            )
             checks.append(Version(home, version))
         for some in _rounds(segments):
-            with trials.uncounted():
-                versions.update(await kv.put_many(some, timeout=trials.left))
+            with retry_policy.uncounted():
+                versions.update(await kv.put_many(some, timeout=retry_policy.left))
     except OutcomeUnknown as error:
         raise Unavailable(f"could not write the segments of a large collection: {error}") from error
     return Staged(checks, [write for write in writes if write.key not in versions], versions)

@@ -234,7 +234,7 @@ def info(here: "Connection", args: Args) -> Reply:
             "mem_allocator": "python",
         },
         "Persistence": {
-            "loading": int(gateway.accounts.trouble is not None),
+            "loading": int(gateway.accounts.failure is not None),
             "rdb_changes_since_last_save": 0,
         },
         "Stats": {
@@ -339,8 +339,8 @@ def command(here: "Connection", args: Args) -> Reply:
     if word == b"DOCS":
         return {}
     if word == b"INFO" or not word:
-        asked = [name.decode("utf-8", "replace").lower() for name in args[1:]] or [*SERVED]
-        return [_described(name) for name in asked]
+        requested = [name.decode("utf-8", "replace").lower() for name in args[1:]] or [*SERVED]
+        return [_described(name) for name in requested]
     if word == b"GETKEYS" and len(args) > 1:
         return _keys(args[1:])
     raise ErrorReply("ERR COMMAND supports only COUNT, DOCS, GETKEYS, INFO and LIST")

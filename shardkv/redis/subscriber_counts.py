@@ -39,7 +39,7 @@ RENEW_SECONDS: Final = 10.0
 CHANNEL_REUSE_SECONDS: Final = 0.01
 PATTERN_REUSE_SECONDS: Final = 0.1
 """Patterns are listed from every group and rarely change, so the result is reused for longer."""
-PATIENCE_SECONDS: Final = 1.0
+TIMEOUT_SECONDS: Final = 1.0
 """How long a command waits for registrations that it can do without, and the retry interval."""
 
 
@@ -135,14 +135,14 @@ class Registrar:
         self._stored.set()
         self._counts.clear()
         with suppress(TimeoutError):
-            async with asyncio.timeout(PATIENCE_SECONDS):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
                 await for_each_key(self._write, [*{**self._versions, **self._dirty}])
 
     async def _run(self) -> None:
         loop = asyncio.get_running_loop()
         renew_at = loop.time() + RENEW_SECONDS
         while True:
-            retry_at = loop.time() + PATIENCE_SECONDS if self._dirty else renew_at
+            retry_at = loop.time() + TIMEOUT_SECONDS if self._dirty else renew_at
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(min(retry_at, renew_at)):
                     await self._wake.wait()
@@ -153,7 +153,7 @@ class Registrar:
                     self._dirty |= dict.fromkeys(await self._renew())
                 except ShardKVError as error:
                     log.warning("failed to renew subscriber counts, and will retry: %s", error)
-                    renew_at = loop.time() + PATIENCE_SECONDS
+                    renew_at = loop.time() + TIMEOUT_SECONDS
             done, self._stored = self._stored, asyncio.Event()
             reuse, self._reuse_seconds = self._reuse_seconds, 0.0
             try:
@@ -311,12 +311,12 @@ class SubscriberCounts:
     async def _refresh_patterns(self) -> Tally:
         """List the patterns. One unavailable group must not stop messages on the other groups."""
         try:
-            self._last_patterns = await self._list_patterns(PATIENCE_SECONDS)
+            self._last_patterns = await self._list_patterns(TIMEOUT_SECONDS)
         except ShardKVError as error:
             log.debug("counting the last known pattern subscribers: %s", error)
             task = asyncio.current_task()
             assert task is not None, "a coroutine runs in a task"
-            self._patterns = self._loop.time() + PATIENCE_SECONDS, task
+            self._patterns = self._loop.time() + TIMEOUT_SECONDS, task
         return self._last_patterns
 
     async def _list_patterns(self, seconds: float | None) -> Tally:

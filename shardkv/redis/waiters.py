@@ -59,7 +59,7 @@ class _Waiter:
         self.empty: Reply = None  # The reply on timeout.
         self.is_due = False  # A key has changed since the last attempt started.
         self.is_over = False
-        self.bell: asyncio.Future[None] | None = None  # Exists while the waiter sleeps.
+        self.wakeup: asyncio.Future[None] | None = None  # Exists while the waiter sleeps.
 
     def wake(self) -> None:
         self.is_due = True
@@ -71,9 +71,9 @@ class _Waiter:
         self._notify()
 
     def _notify(self) -> None:
-        bell, self.bell = self.bell, None
-        if bell is not None and not bell.done():
-            bell.set_result(None)
+        wakeup, self.wakeup = self.wakeup, None
+        if wakeup is not None and not wakeup.done():
+            wakeup.set_result(None)
 
 
 class _WaitQueue:
@@ -175,8 +175,8 @@ class Waiters:
     async def _wait(self, waiter: _Waiter) -> Reply:
         while not waiter.is_over:
             if not waiter.is_due:
-                waiter.bell = self._loop.create_future()
-                await waiter.bell
+                waiter.wakeup = self._loop.create_future()
+                await waiter.wakeup
                 continue
             waiter.is_due = False
             try:
@@ -254,7 +254,7 @@ class Waiters:
                 del line.kinds[waiter.kind]
             elif waiter.is_due and waiter.kind is not Stream:
                 line.wake()
-                for other in islice((each for each in others if each.bell), 2):
+                for other in islice((each for each in others if each.wakeup), 2):
                     # Doubles the number of attempts in each round while all of them succeed.
                     other.wake()
             if not line.kinds and self._lines.get(line.name) is line:

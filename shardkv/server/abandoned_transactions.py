@@ -56,18 +56,21 @@ class TransactionResolver:
     """Resolves a group's abandoned transactions while this replica is the leader.
 
     Args:
-        errands: Returns the node's client for resolution. It is a dedicated client, because a
+        control_operations: Returns the node's client for resolution. It is a dedicated client,
+        because a
             shared one could be saturated by callers that wait for the locked keys.
     """
 
-    def __init__(self, server: GroupServer, errands: Callable[[], ControlOperations]) -> None:
+    def __init__(
+        self, server: GroupServer, control_operations: Callable[[], ControlOperations]
+    ) -> None:
         self._server = server
-        self._errands = errands
+        self._control_operations = control_operations
         self._loop = asyncio.get_running_loop()
         self._under_way: dict[_Left, asyncio.Task[None]] = {}
         self._finishing_pieces = asyncio.Semaphore(PIECES_AT_ONCE)
         self._begun: dict[_Left, float] = {}  # time of each item's last attempt
-        self.unheard: dict[_Left, str] = {}
+        self.unresponsive: dict[_Left, str] = {}
         """The last error for each part whose home shard is unresponsive. Its keys remain locked."""
         self.settled = 0
         """The number of parts and commit records resolved here since the node started."""
@@ -78,14 +81,14 @@ class TransactionResolver:
             self._leave,
         )
 
-    def troubles(self, *, named: bool = True) -> tuple[str, ...]:
+    def problems(self, *, named: bool = True) -> tuple[str, ...]:
         """Return one warning for each shard whose keys are blocked by an unresponsive home shard.
 
         Args:
             named: Whether to list the keys. If False, only their number is reported.
         """
         homes: dict[ShardId, tuple[TransactionId, str]] = {}
-        for (shard, id_), why in self.unheard.items():
+        for (shard, id_), why in self.unresponsive.items():
             homes.setdefault(shard, (id_, why))
         found = [
             f"group {self._server.gid}: cannot read or write {self._locked(shard, named)} in "
@@ -106,7 +109,7 @@ class TransactionResolver:
         """Cancel the resolutions in flight, which the next leader takes over."""
         for task in self._under_way.values():
             task.cancel()
-        self.unheard.clear()
+        self.unresponsive.clear()
 
     async def close(self) -> None:
         """Stop the resolver. The replica may keep running."""
@@ -132,7 +135,9 @@ class TransactionResolver:
                 since[left] = before.get(left, now)
                 if now - since[left] >= OUTCOME_SECONDS:
                     due.append((left, partial(self._finish, id_, others)))
-            self.unheard = {left: why for left, why in self.unheard.items() if left in since}
+            self.unresponsive = {
+                left: why for left, why in self.unresponsive.items() if left in since
+            }
             self._begun = {left: begun for left, begun in self._begun.items() if left in since}
             # Try the least recently attempted first, or an unavailable home shard could occupy
             # every slot indefinitely.
@@ -153,7 +158,7 @@ class TransactionResolver:
         """Get the outcome from the home shard, and finish the local part accordingly."""
         answer = await self._ask(Settle(*id_, floor))
         if isinstance(answer, ShardKVError):
-            self.unheard[shard, id_] = str(answer)
+            self.unresponsive[shard, id_] = str(answer)
             return
         if answer.code is Code.OK:
             done = answer.facts == (1,)
@@ -180,10 +185,10 @@ class TransactionResolver:
         self.settled += 1
 
     async def _ask(self, command: Unnumbered) -> Answer | ShardKVError:
-        errand = ControlPending(self._loop.create_future(), command)
-        self._errands().start(errand, ASK_SECONDS)
+        operation = ControlPending(self._loop.create_future(), command)
+        self._control_operations().start(operation, ASK_SECONDS)
         try:
-            answer: Answer = await errand.future
+            answer: Answer = await operation.future
         except ShardKVError as error:
             return error
         return answer

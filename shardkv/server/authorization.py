@@ -48,7 +48,7 @@ from shardkv.protocol import admin
 from shardkv.protocol.change_feed import CHANGE_FEED, decode_feed_request
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
-    Asked,
+    ClientRequest,
     Finish,
     Forget,
     Mutation,
@@ -102,7 +102,7 @@ T = TypeVar("T")
 
 FRAMES: Final = frozenset({KV, *LEVELS})
 """The RPC methods that carry frames of operations."""
-SESSIONS_ASKED_MAX: Final = 256
+SESSION_LOOKUPS_MAX: Final = 256
 """Maximum number of session owner lookups per frame. Operations in other sessions are retried."""
 _READS: Final = (HintedOp.GET, HintedOp.PEEK)
 _EXPIRED: Final = Answer(Code.SESSION_EXPIRED)
@@ -156,7 +156,7 @@ class AuthorizingService:
         self._service, self._reads, self._owners, self._files = service, reads, owners, files
 
     def handler(
-        self, asker: RestrictedCaller, method: str, body: bytes, usual: CallHandler
+        self, caller: RestrictedCaller, method: str, body: bytes, usual: CallHandler
     ) -> CallHandler:
         """Return the handler for a call that accesses keys.
 
@@ -165,21 +165,21 @@ class AuthorizingService:
             Refused: The request is malformed.
         """
         if method in FRAMES:
-            return partial(self._kv, asker, method)
+            return partial(self._kv, caller, method)
         if method == READ:
-            return partial(self._read, asker)
-        _expect_question(asker.reach, method, body)
+            return partial(self._read, caller)
+        _expect_question(caller.reach, method, body)
         return usual
 
-    async def _kv(self, asker: RestrictedCaller, method: str, body: bytes) -> bytes:
+    async def _kv(self, caller: RestrictedCaller, method: str, body: bytes) -> bytes:
         try:
             frame = decode_frame(body, method)
         except BadFrame as error:
-            handler = partial(self._kv, asker, method)
+            handler = partial(self._kv, caller, method)
             return await answer_valid_part(method, body, str(error), handler)
-        said, open_, chunks = self._authorize(asker, frame.operations)
+        said, open_, chunks = self._authorize(caller, frame.operations)
         if chunks:
-            said |= await self._chunks(asker, chunks, ABSENT, FailureReason.BUSY)
+            said |= await self._chunks(caller, chunks, ABSENT, FailureReason.BUSY)
         if not said and not open_:
             return await self._service.kv(body, method, frame)
         operations = [*frame.operations]
@@ -191,16 +191,16 @@ class AuthorizingService:
                 number = server.machine.number
                 return encode_reply(Reply(Status.NOT_LEADER, number, server.leader()))
             server.look_for(frame.config_number)
-            said |= await self._look(asker, server, open_)
+            said |= await self._look(caller, server, open_)
             for at, command in open_.items():
                 if isinstance(command, OpenSession):
-                    owned = OpenSessionFor(command.shard, asker.reach.name)
+                    owned = OpenSessionFor(command.shard, caller.reach.name)
                     operations[at] = Proposal(encode(owned), owned)
         return await self._others(method, frame._replace(operations=tuple(operations)), said)
 
     def _authorize(
-        self, asker: RestrictedCaller, operations: Sequence[Operation]
-    ) -> tuple[dict[int, Result], dict[int, Asked], dict[int, bytes]]:
+        self, caller: RestrictedCaller, operations: Sequence[Operation]
+    ) -> tuple[dict[int, Result], dict[int, ClientRequest], dict[int, bytes]]:
         """Authorize operations by their keys. Most operations need no further check.
 
         Returns:
@@ -209,8 +209,8 @@ class AuthorizingService:
         """
         said: dict[int, Result] = {}
         chunks: dict[int, bytes] = {}
-        open_: dict[int, Asked] = {}
-        reads, writes, user = asker.reads, asker.writes, asker.reach.name
+        open_: dict[int, ClientRequest] = {}
+        reads, writes, user = caller.reads, caller.writes, caller.reach.name
         owner = self._owners.known.get
         for at, operation in enumerate(operations):
             if isinstance(operation, Proposal):
@@ -224,9 +224,9 @@ class AuthorizingService:
             elif operation.key.startswith(reads):
                 continue
             try:
-                authorize_operation(asker.reach, operation)
+                authorize_operation(caller.reach, operation)
             except NotAllowed as error:
-                said[at] = asker.denied(error)
+                said[at] = caller.denied(error)
                 continue
             if not isinstance(operation, Proposal):
                 if is_chunk_key(operation.key):
@@ -240,7 +240,7 @@ class AuthorizingService:
         return said, open_, chunks
 
     async def _chunks(
-        self, asker: RestrictedCaller, chunks: Mapping[int, bytes], absent: T, later: T
+        self, caller: RestrictedCaller, chunks: Mapping[int, bytes], absent: T, later: T
     ) -> dict[int, T | Denied]:
         """Authorize chunk reads, and return the results of the rejected ones by position.
 
@@ -252,12 +252,12 @@ class AuthorizingService:
         for at, file in zip(chunks, await self._files.of(chunks.values()), strict=True):
             if not file:
                 said[at] = absent if file == NO_FILE else later
-            elif not asker.reach.may_read(file):
-                said[at] = asker.denied(denial_message(asker.reach.name, "read this file"))
+            elif not caller.reach.may_read(file):
+                said[at] = caller.denied(denial_message(caller.reach.name, "read this file"))
         return said
 
     async def _look(
-        self, asker: RestrictedCaller, server: GroupServer, commands: Mapping[int, Asked]
+        self, caller: RestrictedCaller, server: GroupServer, commands: Mapping[int, ClientRequest]
     ) -> dict[int, Result]:
         """Check session and file record ownership, and return the rejections by position."""
         if server.holds:
@@ -266,11 +266,11 @@ class AuthorizingService:
         served = {at: command for at, command in commands.items() if said[at] is None}
         sessions = {session: None for each in served.values() for session, _ in _sessions(each)}
         owners = {session: self._owners.known.get(session) for session in sessions}
-        asked = [session for session in sessions if not owners[session]][:SESSIONS_ASKED_MAX]
-        found = await asyncio.gather(*map(self._owners.of, asked))
-        owners.update(zip(asked, found, strict=True))
+        unknown = [session for session in sessions if not owners[session]][:SESSION_LOOKUPS_MAX]
+        found = await asyncio.gather(*map(self._owners.of, unknown))
+        owners.update(zip(unknown, found, strict=True))
         for at, command in served.items():
-            said[at] = _foreign(asker.reach.name, command, owners)
+            said[at] = _foreign(caller.reach.name, command, owners)
         records = {at: put for at, each in served.items() if (put := replaced_record(each))}
         if records:
             try:
@@ -278,7 +278,7 @@ class AuthorizingService:
             except RaftError:
                 said |= dict.fromkeys(records, FailureReason.NOT_LEADER)
             for at, put in records.items():
-                said[at] = said[at] or _record_refusal(asker, server, put)
+                said[at] = said[at] or _record_refusal(caller, server, put)
         return {at: result for at, result in said.items() if result is not None}
 
     async def _others(self, method: str, frame: Frame, said: Mapping[int, Result]) -> bytes:
@@ -299,23 +299,25 @@ class AuthorizingService:
         results = _merged(said, reply.results)
         epochs: list[int] = []
         if frame.marks:
-            told = iter(reply.epochs)
+            remaining_epochs = iter(reply.epochs)
             for at, operation in enumerate(frame.operations):
-                epochs += [0 if at in said else next(told) for _ in range(_marks([operation]))]
+                epochs += [
+                    0 if at in said else next(remaining_epochs) for _ in range(_marks([operation]))
+                ]
         return encode_reply(reply._replace(results=results, epochs=tuple(epochs)))
 
-    async def _read(self, asker: RestrictedCaller, body: bytes) -> bytes:
+    async def _read(self, caller: RestrictedCaller, body: bytes) -> bytes:
         try:
             frame = decode_read(body)
         except BadFrame as error:
-            return await answer_valid_part(READ, body, str(error), partial(self._read, asker))
+            return await answer_valid_part(READ, body, str(error), partial(self._read, caller))
         said: dict[int, ReadResult] = {}
-        own = asker.reads
+        own = caller.reads
         if others := [at for at, (key, _) in enumerate(frame.questions) if not key.startswith(own)]:
-            said |= _unreadable(asker, frame)
+            said |= _unreadable(caller, frame)
             keys = {at: frame.questions[at].key for at in others if at not in said}
             chunks = {at: key for at, key in keys.items() if is_chunk_key(key)}
-            said |= await self._chunks(asker, chunks, _NO_CHUNK, _UNCONFIRMED)
+            said |= await self._chunks(caller, chunks, _NO_CHUNK, _UNCONFIRMED)
         if not said:
             return await self._reads.answer(frame)
         rest = tuple([each for at, each in enumerate(frame.questions) if at not in said])
@@ -327,31 +329,31 @@ class AuthorizingService:
         return encode_read_reply(reply)
 
 
-def filter_reply(asker: RestrictedCaller, method: str, body: bytes, answer: bytes) -> bytes:
+def filter_reply(caller: RestrictedCaller, method: str, body: bytes, answer: bytes) -> bytes:
     """Filter a response by permissions that have changed since the call was admitted.
 
     Raises:
         NotAllowed, Refused: No part of the response may be sent.
     """
     if (method in FRAMES or method == READ) and (part := valid_part(method, body)):
-        return part.full_reply(filter_reply(asker, method, part.body, part.own_reply(answer)))
+        return part.full_reply(filter_reply(caller, method, part.body, part.own_reply(answer)))
     if method in FRAMES:
         operations = decode_frame(body, method).operations
         reply = decode_reply(answer, _marks(operations))
         results = [*reply.results]
         for at, operation in enumerate(operations if results else ()):
-            if not isinstance(operation, Proposal) and not _may_read(asker, operation.key):
+            if not isinstance(operation, Proposal) and not _may_read(caller, operation.key):
                 results[at] = (
                     FailureReason.REPLY_FULL
                 )  # the client retries immediately and is then denied
         return encode_reply(reply._replace(results=tuple(results)))
     if method == READ:
         read = decode_read_reply(answer)
-        said = _unreadable(asker, decode_read(body))
+        said = _unreadable(caller, decode_read(body))
         left = [said.get(at, result) for at, result in enumerate(read.results)]
         return encode_read_reply(read._replace(results=tuple(left)))
     if method not in (KEEP, KEEP_2) or decode_question(body, method).act in _READS:
-        _expect_question(asker.reach, method, body)
+        _expect_question(caller.reach, method, body)
     return answer
 
 
@@ -374,32 +376,32 @@ def _expect_question(reach: KeyPermissions, method: str, body: bytes) -> None:
     elif method == QUEUE:
         require_permission(reach, needs.LIST, _decoded(decode_queue, body).prefix)
     elif method in (KEEP, KEEP_2):
-        asked = _decoded(partial(decode_question, method=method), body)
-        require_permission(reach, needs.READ if asked.act in _READS else needs.KEEP, asked.key)
+        decoded = _decoded(partial(decode_question, method=method), body)
+        require_permission(reach, needs.READ if decoded.act in _READS else needs.KEEP, decoded.key)
     else:  # an unknown method might access any key
         raise denial_message(reach.name, "write every key")
 
 
-def _may_read(asker: RestrictedCaller, key: bytes) -> bool:
+def _may_read(caller: RestrictedCaller, key: bytes) -> bool:
     try:
-        authorize_read(asker.reach, key)
+        authorize_read(caller.reach, key)
     except NotAllowed:
         return False
     return True
 
 
-def _unreadable(asker: RestrictedCaller, frame: ReadFrame) -> dict[int, Denied]:
+def _unreadable(caller: RestrictedCaller, frame: ReadFrame) -> dict[int, Denied]:
     said: dict[int, Denied] = {}
     for at, (key, _) in enumerate(frame.questions):
-        if not key.startswith(asker.reads):
+        if not key.startswith(caller.reads):
             try:
-                authorize_read(asker.reach, key)
+                authorize_read(caller.reach, key)
             except NotAllowed as error:
-                said[at] = asker.denied(error)
+                said[at] = caller.denied(error)
     return said
 
 
-def _sessions(command: Asked) -> Iterator[tuple[Session, Answer]]:
+def _sessions(command: ClientRequest) -> Iterator[tuple[Session, Answer]]:
     """Yield each session that a command uses, with the result to return if another user owns it."""
     if isinstance(command, Forget):
         yield from [((each.home, each.session), _EXPIRED) for each in command.ids]
@@ -412,7 +414,9 @@ def _sessions(command: Asked) -> Iterator[tuple[Session, Answer]]:
             yield (command.id.home, command.id.session), _GONE
 
 
-def _foreign(user: str, command: Asked, owners: Mapping[Session, str | None]) -> Result | None:
+def _foreign(
+    user: str, command: ClientRequest, owners: Mapping[Session, str | None]
+) -> Result | None:
     """Return a rejection unless all of the command's sessions belong to `user`, otherwise None."""
     for session, answer in _sessions(command):
         if owners[session] != user:
@@ -429,7 +433,7 @@ def _elsewhere(server: GroupServer, shard: ShardId) -> Result | None:
     return None if answer is None else machine.pointing(answer, shard)
 
 
-def _record_refusal(asker: RestrictedCaller, server: GroupServer, put: Mutation) -> Result | None:
+def _record_refusal(caller: RestrictedCaller, server: GroupServer, put: Mutation) -> Result | None:
     """Return why a file record may not be replaced, or None if the conditional put may proceed.
 
     The caller must have passed a read barrier.
@@ -441,8 +445,8 @@ def _record_refusal(asker: RestrictedCaller, server: GroupServer, put: Mutation)
     # Another user's record could reach the requested version before this put is applied.
     if row.version < put.if_version:
         return Answer(Code.VERSION_MISMATCH, (row.version,))
-    if not may_write_file(asker.reach, row.value or b""):
-        return asker.denied(denial_message(asker.reach.name, "write", put.key))
+    if not may_write_file(caller.reach, row.value or b""):
+        return caller.denied(denial_message(caller.reach.name, "write", put.key))
     return None
 
 

@@ -56,8 +56,8 @@ from shardkv.protocol.change_feed import (
     ROWS,
     CaughtUp,
     ChangeFeedReply,
+    ChangeFeedRequest,
     HistoryLost,
-    NewsQuestion,
     ShardChanges,
     Shards,
     WatchPosition,
@@ -83,7 +83,7 @@ SHARED_BYTES_MAX: Final = 64 * KIB
 """Maximum size of a response that is cached for identical requests until the next batch."""
 ANSWERS_MAX: Final = 4_096
 """Maximum number of cached responses. An idle group has no next batch to clear the cache."""
-UNASKED_SECONDS: Final = 60.0
+IDLE_FEED_SECONDS: Final = 60.0
 BARRIER_SECONDS: Final = 1.5
 QUESTIONS_MAX: Final = 4_096
 """Maximum number of pending requests per node."""
@@ -207,9 +207,9 @@ class ChangeFeed:
         self._loop = asyncio.get_running_loop()
         self._memory: RecentChanges | None = None
         self._waiting = _WaiterIndex()
-        self._stands = _OwnershipStamp(0, ())
-        self._asked = 0.0  # loop time of the last request
-        self._hurries = 0  # number of calls to `hurry`
+        self._ownership = _OwnershipStamp(0, ())
+        self._requested_at = 0.0  # loop time of the last request
+        self._expirations = 0  # number of calls to `expire_requests`
         self._answers: dict[tuple[bytes, bool, tuple[WatchPosition, ...]], bytes] = {}
         """Responses computed since the last batch, shared by identical requests. An empty value
         means that there are no changes yet.
@@ -225,16 +225,16 @@ class ChangeFeed:
         The rows are stored before any waiter that this wakes can read them.
         """
         assert self._memory is not None, "the callback is registered only while changes are tracked"
-        if not self._waiting and self._loop.time() - self._asked > UNASKED_SECONDS:
+        if not self._waiting and self._loop.time() - self._requested_at > IDLE_FEED_SECONDS:
             self.end()
             return
         self._answers.clear()
         changed = list(self._changed(rows))
         self._memory.note(index, changed)
         self._waiting.wake(changed)
-        stands = self._stand()
-        if stands != self._stands:
-            self._stands = stands
+        ownership = self._stand()
+        if ownership != self._ownership:
+            self._ownership = ownership
             self._by_epoch.clear()
             self._waiting.wake_all()  # some watches may need a redirect
 
@@ -273,9 +273,9 @@ class ChangeFeed:
         self._by_epoch.clear()
         self._waiting.wake_all()
 
-    def hurry(self) -> None:
+    def expire_requests(self) -> None:
         """Complete every waiting request as if it had timed out."""
-        self._hurries += 1
+        self._expirations += 1
         self._waiting.wake_all()
 
     def _check_leadership(self) -> None:
@@ -284,11 +284,11 @@ class ChangeFeed:
 
     # Requests
 
-    async def answer(self, question: NewsQuestion) -> bytes:
+    async def answer(self, question: ChangeFeedRequest) -> bytes:
         """Wait for changes after the request's positions, and return the encoded response."""
         server = self.server
         server.look_for(question.config_number)
-        until, hurries = self._loop.time() + question.wait_ms / 1000, self._hurries
+        until, expirations = self._loop.time() + question.wait_ms / 1000, self._expirations
         applied = server.replica.applied
         marks = [place.mark for place in question.places if place.mark is not None]
         if not question.wait_ms or any(mark.index > applied for mark in marks):
@@ -297,11 +297,11 @@ class ChangeFeed:
                     await server.rsm.read()
             except (RaftError, TimeoutError):
                 return self._elsewhere()
-        asked = question.prefix, question.whole, question.places
+        request_key = question.prefix, question.whole, question.places
         while server.rsm.leads:
-            if hurries != self._hurries:
+            if expirations != self._expirations:
                 until = self._loop.time()
-            known = self._answers.get(asked)
+            known = self._answers.get(request_key)
             if known:
                 return known
             if known is not None and self._loop.time() < until:
@@ -313,11 +313,11 @@ class ChangeFeed:
             if reply.rows or not all(isinstance(part.said, CaughtUp) for part in reply.parts):
                 body = encode_feed_reply(reply)
                 if len(body) <= SHARED_BYTES_MAX:
-                    self._answers[asked] = body
+                    self._answers[request_key] = body
                 return body
             if len(marks) < len(question.places) or self._loop.time() >= until:
                 return encode_feed_reply(reply)
-            self._answers[asked] = b""
+            self._answers[request_key] = b""
             await self._wait_for_changes(question, until)
         return self._elsewhere()
 
@@ -334,7 +334,7 @@ class ChangeFeed:
         self._remember()
         await self._wait(_Waiter(self._loop.create_future(), key, True, ()), until)
 
-    async def _wait_for_changes(self, question: NewsQuestion, until: float) -> None:
+    async def _wait_for_changes(self, question: ChangeFeedRequest, until: float) -> None:
         """Wait until the request may have changes to report, or until the deadline `until`."""
         shards = chain.from_iterable(place.shards for place in question.places)
         future = self._loop.create_future()
@@ -351,14 +351,14 @@ class ChangeFeed:
 
     def _remember(self) -> RecentChanges:
         """Return the recent changes, and start tracking them if necessary."""
-        self._asked = self._loop.time()
+        self._requested_at = self._loop.time()
         if self._memory is None:
             self._memory = RecentChanges(self.server.replica.applied)
-            self._stands = self._stand()
+            self._ownership = self._stand()
             self.server.rsm.noted = self.noted
         return self._memory
 
-    def _look(self, question: NewsQuestion) -> ChangeFeedReply:
+    def _look(self, question: ChangeFeedRequest) -> ChangeFeedReply:
         """Build the response from the current state, without yielding to the event loop."""
         machine, memory = self.server.machine, self._remember()
         parts: list[ShardChanges] = []
@@ -382,7 +382,7 @@ class ChangeFeed:
     def _epochs(self, shards: Shards) -> Sequence[tuple[Shards, int | Answer]]:
         """Group shards by epoch, or by rejection if they are not served here.
 
-        The result is cached until a shard arrives or leaves (`_stands`).
+        The result is cached until a shard arrives or leaves (`_ownership`).
         """
         known = self._by_epoch.get(shards)
         if known is not None:
@@ -392,17 +392,17 @@ class ChangeFeed:
             raise BadFrame(
                 f"shard out of range: this cluster has shards 0 to {machine.nshards - 1}"
             )
-        alike: dict[int | Answer, list[ShardId]] = {}
+        by_epoch: dict[int | Answer, list[ShardId]] = {}
         for shard in shards:
             refusal = machine.refusal(shard)
             said = machine.epoch(shard) if refusal is None else machine.pointing(refusal, shard)
-            alike.setdefault(said, []).append(shard)
-        found = [(tuple(some), said) for said, some in alike.items()]
+            by_epoch.setdefault(said, []).append(shard)
+        found = [(tuple(some), said) for said, some in by_epoch.items()]
         self._by_epoch[shards] = found
         return found
 
     def _rows(
-        self, memory: RecentChanges, question: NewsQuestion, begins: dict[ShardId, Index]
+        self, memory: RecentChanges, question: ChangeFeedRequest, begins: dict[ShardId, Index]
     ) -> tuple[Index, tuple[Listed, ...]]:
         """Return the last index that the response covers, and its rows, oldest change first."""
         applied = self.server.replica.applied
@@ -447,7 +447,7 @@ class ChangeFeedService:
         self.questions = 0
         """The number of pending requests."""
         self._service = service
-        self._news: dict[GroupId, ChangeFeed] = {}
+        self._feeds: dict[GroupId, ChangeFeed] = {}
         self._waiting: SingleFlight[bytes, bytes] = SingleFlight()
         self._closed = False
         transport.serve(CHANGE_FEED, self.poll)
@@ -468,11 +468,11 @@ class ChangeFeedService:
         except BadFrame as error:
             raise Refused(INVALID, str(error)) from None
 
-    async def _answer(self, question: NewsQuestion) -> bytes:
-        news = self.of(question.gid)
-        if news is None:
+    async def _answer(self, question: ChangeFeedRequest) -> bytes:
+        feed = self.of(question.gid)
+        if feed is None:
             return encode_feed_reply(ChangeFeedReply(Status.NO_SUCH_GROUP))
-        return await news.answer(question)
+        return await feed.answer(question)
 
     @property
     def has_room(self) -> bool:
@@ -484,18 +484,18 @@ class ChangeFeedService:
         server = self._service.groups.get(gid)
         if server is None or self._closed:
             return None
-        news = self._news.get(gid)
-        if news is None or news.server is not server:  # the replica was re-created
-            news = self._news[gid] = ChangeFeed(server)
-        return news
+        feed = self._feeds.get(gid)
+        if feed is None or feed.server is not server:  # the replica was re-created
+            feed = self._feeds[gid] = ChangeFeed(server)
+        return feed
 
-    def hurry(self) -> None:
+    def expire_requests(self) -> None:
         """Complete every waiting request, so that it is authorized against the new user table."""
-        for news in self._news.values():
-            news.hurry()
+        for feed in self._feeds.values():
+            feed.expire_requests()
 
     def close(self) -> None:
         """Complete every waiting request, so that its client can switch to another node."""
         self._closed = True
-        for news in self._news.values():
-            news.end()
+        for feed in self._feeds.values():
+            feed.end()

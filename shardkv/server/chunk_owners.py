@@ -19,7 +19,7 @@ from shardkv.util.singleflight import SingleFlight
 
 ASK_SECONDS: Final = 0.5
 """Timeout of a lookup. A frame waits for it, and the client expects a response within 1 second."""
-ASKED_MAX: Final = 64
+LOOKUPS_MAX: Final = 64
 """Maximum number of records read per frame. Reads of other files' chunks are retried."""
 KNOWN_MAX: Final = 4_096
 NO_FILE: Final = b""
@@ -42,9 +42,9 @@ class ChunkOwners:
         """Return the key of each chunk's file, `NO_FILE`, or None if the lookup failed."""
         records = [record_key_of(chunk) for chunk in chunks]
         names = {record: self._known.get(record) for record in records}
-        asked = [record for record in names if not names[record]][:ASKED_MAX]
-        reading = [self._asking.call(record, partial(self._read, record)) for record in asked]
-        names.update(zip(asked, await asyncio.gather(*reading), strict=True))
+        unknown = [record for record in names if not names[record]][:LOOKUPS_MAX]
+        reading = [self._asking.call(record, partial(self._read, record)) for record in unknown]
+        names.update(zip(unknown, await asyncio.gather(*reading), strict=True))
         return [names[record] for record in records]
 
     async def _read(self, record: bytes) -> bytes | None:

@@ -60,8 +60,8 @@ async def formats_of(
     transport: Transport, nodes: Mapping[str, str], seconds: float = ASK_SECONDS
 ) -> Formats:
     """Query nodes, given by name and client address, for the newest format that they read."""
-    asked = [_format_at(transport, Address(address), seconds) for address in nodes.values()]
-    formats = dict(zip(nodes, await asyncio.gather(*asked), strict=True))
+    requests = [_format_at(transport, Address(address), seconds) for address in nodes.values()]
+    formats = dict(zip(nodes, await asyncio.gather(*requests), strict=True))
     for address, count in Counter(nodes.values()).items():
         if count > 1:  # a node reuses a lost node's address, and responds only for itself
             status = await ask(transport, address, STATUS, NodeStatus, seconds=seconds)
@@ -233,12 +233,12 @@ class ClusterLevel:
     async def _run(self) -> None:
         while self.level < NEWEST_FORMAT:
             if self._leads() and not await self._is_still_held_back():
-                trouble = await self.reach(NEWEST_FORMAT)
-                if not trouble:
+                failure = await self.reach(NEWEST_FORMAT)
+                if not failure:
                     return
-                if trouble != self._logged:
-                    self._logged = trouble
-                    log.info("the cluster remains at feature level %d: %s", self.level, trouble)
+                if failure != self._logged:
+                    self._logged = failure
+                    log.info("the cluster remains at feature level %d: %s", self.level, failure)
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _is_still_held_back(self) -> bool:

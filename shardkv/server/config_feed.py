@@ -133,7 +133,7 @@ class ConfigFeed:
     async def _follow(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            asked = loop.time()
+            started = loop.time()
             try:
                 seen = self.view
                 if seen is None:
@@ -141,7 +141,7 @@ class ConfigFeed:
                 else:
                     view = await self._controller.watch(seen, seconds=WATCH_SECONDS)
                 self.heard_at = loop.time()
-                if self._adopt(view) or loop.time() - asked > _AT_ONCE_SECONDS:
+                if self._adopt(view) or loop.time() - started > _AT_ONCE_SECONDS:
                     self._backoff.reset()
                     continue
                 # An overloaded controller returns immediately, so poll with backoff.

@@ -62,7 +62,7 @@ class FeatureLevelUpgrader:
         self._machine = machine
         self._cluster = cluster
         self._raising: dict[tuple[int, bool], asyncio.Task[None]] = {}  # by `reach`'s arguments
-        self._trouble = _IN_PROGRESS
+        self._failure = _IN_PROGRESS
         self._proposed = LEVEL_MIN  # the highest level that this replica has proposed
         self._following: asyncio.Task[None] | None = None
         self._closed = False
@@ -86,7 +86,7 @@ class FeatureLevelUpgrader:
                 await asyncio.shield(self._attempt(level, is_known))
         except TimeoutError:
             pass  # the attempt continues, and the client retries
-        return "" if self._machine.level >= level else self._trouble
+        return "" if self._machine.level >= level else self._failure
 
     async def check_new_members(self, nodes: Sequence[str]) -> None:
         """Check that these nodes may become members. Add them before the next `await`.
@@ -149,7 +149,7 @@ class FeatureLevelUpgrader:
         return attempt
 
     async def _try(self, level: int, is_known: bool) -> None:
-        self._trouble = await self._raise(level, is_known) or _IN_PROGRESS
+        self._failure = await self._raise(level, is_known) or _IN_PROGRESS
 
     def _members(self) -> list[str]:
         return [str(member.node) for member in members(self._replica.core.membership).values()]
@@ -157,8 +157,8 @@ class FeatureLevelUpgrader:
     async def _raise(self, level: int, is_known: bool) -> str:
         """Propose `level` if that is safe. Return why the group did not reach it, or ""."""
         cluster = self._cluster
-        if cluster.level < level and not is_known and (trouble := await cluster.reach(level)):
-            return trouble
+        if cluster.level < level and not is_known and (failure := await cluster.reach(level)):
+            return failure
         view = cluster.view
         if view is None:
             return "this node has not reached the controller yet"
@@ -170,8 +170,8 @@ class FeatureLevelUpgrader:
             nodes = {node: nodes[node] for node in group}
         formats = await formats_of(cluster.transport, nodes, CONFIRM_SECONDS)
         answered = {node: found for node, found in formats.items() if found is not None}
-        if trouble := held_back_by(answered, level):
-            return trouble
+        if failure := held_back_by(answered, level):
+            return failure
         if any(node not in nodes for node in self._members()):
             return "the group's members are changing; retry"
         if self._machine.level >= level:

@@ -56,9 +56,13 @@ class ValidPart(NamedTuple):
         reply = decode_reply(body, sum([count for is_valid, count in counts if is_valid]))
         if reply.status is not Status.ANSWERED:
             return body
-        told, epochs = iter(reply.epochs), []
+        remaining_epochs, epochs = iter(reply.epochs), []
         if reply.epochs:
-            epochs = [next(told) if valid else 0 for valid, count in counts for _ in range(count)]
+            epochs = [
+                next(remaining_epochs) if valid else 0
+                for valid, count in counts
+                for _ in range(count)
+            ]
         results = self._filled(reply.results)
         return encode_reply(reply._replace(results=results, epochs=tuple(epochs)))
 

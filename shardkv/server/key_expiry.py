@@ -56,7 +56,7 @@ from raft.host.replica import Replica
 from raft.ports import Reader
 from raft.types import Term
 from shardctrler.types import ShardId
-from shardkv.limits import EXPIRE_KEYS_MAX, PROLONG_KEYS_MAX
+from shardkv.limits import EXPIRE_KEYS_MAX, RENEW_KEYS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import At, Command, Expire, Finish
 from shardkv.protocol.kv import Proposal, RowWithTtl, TtlResult
@@ -103,7 +103,7 @@ class ShardClocks:
     def __init__(self, steady: SteadyClock) -> None:
         self._steady = steady
         self._anchors: dict[ShardId, _Anchor] = {}
-        self._told: dict[ShardId, _Anchor] | None = None  # the leader's anchors; None otherwise
+        self._leader_anchors: dict[ShardId, _Anchor] | None = None  # None on a follower
 
     def __bool__(self) -> bool:
         """Return whether any shard has a clock."""
@@ -117,7 +117,7 @@ class ShardClocks:
     @property
     def can_advance_time(self) -> bool:
         """Whether this replica is the leader and has passed its first read barrier."""
-        return self._told is not None
+        return self._leader_anchors is not None
 
     def said(self, times: Mapping[ShardId, int]) -> None:
         """Anchor the clocks at the times recorded by newly applied commands."""
@@ -128,16 +128,16 @@ class ShardClocks:
     def came(self, times: Mapping[ShardId, int]) -> None:
         """Anchor the clocks of shards that were just installed or loaded."""
         self.said(times)
-        if self._told is not None:
-            self._told.update({shard: self._anchors[shard] for shard in times})
+        if self._leader_anchors is not None:
+            self._leader_anchors.update({shard: self._anchors[shard] for shard in times})
 
     def lead(self) -> None:
         """Allow clock readings, now that this leader has passed its first read barrier."""
-        self._told = dict(self._anchors)
+        self._leader_anchors = dict(self._anchors)
 
     def follow(self) -> None:
         """Disallow clock readings, because this replica is no longer the confirmed leader."""
-        self._told = None
+        self._leader_anchors = None
 
     def read(self, shard: ShardId, time: int = 0) -> int | None:
         """Return a shard's current time in milliseconds, or None if this replica may not read it.
@@ -145,12 +145,12 @@ class ShardClocks:
         Args:
             time: The time in the shard's rows, at which the clock starts if it has no anchor yet.
         """
-        if self._told is None:
+        if self._leader_anchors is None:
             return None
         steady = self._steady.read()
-        anchor = self._told.get(shard)
+        anchor = self._leader_anchors.get(shard)
         if anchor is None:
-            anchor = self._told[shard] = _Anchor(time, steady)
+            anchor = self._leader_anchors[shard] = _Anchor(time, steady)
         return anchor.time + int((steady - anchor.steady) * 1000)
 
 
@@ -215,8 +215,8 @@ class KeyExpirer:
         self._term = Term(0)  # the term in which this replica may read the clocks
         # End of the grace period on the steady clock, for all shards and for each newly arrived
         # one.
-        self._calm = 0.0
-        self._calm_in: dict[ShardId, float] = {}
+        self._grace_until = 0.0
+        self._shard_grace_until: dict[ShardId, float] = {}
         self._said = 0.0  # when the time of all shards was last recorded
         self._looked = now()
         self._timer: asyncio.TimerHandle | None = None
@@ -243,7 +243,7 @@ class KeyExpirer:
             self._clocks.came(self._times(came))
             if self._wall is None:
                 until = self._steady.read() + GRACE_SECONDS
-                self._calm_in.update(dict.fromkeys(came, until))
+                self._shard_grace_until.update(dict.fromkeys(came, until))
         if said:
             self._clocks.said(self._times(said))
         if self._clocks and self._timer is None:
@@ -258,11 +258,11 @@ class KeyExpirer:
         """
         times = {}
         for shard in shards:
-            lives = self._machine.lifetimes(shard)
-            if lives is not None and lives.is_timed:
-                passed = self._wall() - lives.wall if self._wall is not None and lives.wall else 0
+            ttls = self._machine.lifetimes(shard)
+            if ttls is not None and ttls.is_timed:
+                passed = self._wall() - ttls.wall if self._wall is not None and ttls.wall else 0
                 # Subtract 1 ms, because both wall clock readings are rounded.
-                times[shard] = lives.time + max(passed - 1, 0)
+                times[shard] = ttls.time + max(passed - 1, 0)
         return times
 
     # Reading the clocks as the leader
@@ -310,25 +310,25 @@ class KeyExpirer:
 
     def _give_grace(self) -> None:
         if self._wall is None:
-            self._calm = self._steady.read() + GRACE_SECONDS
+            self._grace_until = self._steady.read() + GRACE_SECONDS
 
-    def _is_calm(self, shard: ShardId) -> bool:
+    def _is_grace_over(self, shard: ShardId) -> bool:
         """Return whether the shard's grace period is over, so that its keys may expire."""
         now = self._steady.read()
-        if now < self._calm:
+        if now < self._grace_until:
             return False
-        until = self._calm_in.get(shard)
+        until = self._shard_grace_until.get(shard)
         if until is None:
             return True
         if now < until:
             return False
-        del self._calm_in[shard]
+        del self._shard_grace_until[shard]
         return True
 
     def time(self, shard: ShardId) -> int:
         """Return a shard's time. Call it only after `ready`, in the same event loop iteration."""
-        lives = self._machine.lifetimes(shard)
-        time = self._clocks.read(shard, 0 if lives is None else lives.time)
+        ttls = self._machine.lifetimes(shard)
+        time = self._clocks.read(shard, 0 if ttls is None else ttls.time)
         assert time is not None, "only a ready leader can read a shard clock"
         return time
 
@@ -364,44 +364,44 @@ class KeyExpirer:
             return
         for shard, key in keys:
             found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
-            life = None if isinstance(found, Answer) else found[1]
-            if life is not None and life.due <= self._over(shard) and self._is_calm(shard):
+            entry = None if isinstance(found, Answer) else found[1]
+            if entry is not None and entry.due <= self._over(shard) and self._is_grace_over(shard):
                 due.setdefault(shard, []).append(key)
         while due and self._can_advance_time:
-            await self._expire({shard: keys[:PROLONG_KEYS_MAX] for shard, keys in due.items()}, 0)
-            due = {shard: rest for shard, keys in due.items() if (rest := keys[PROLONG_KEYS_MAX:])}
+            await self._expire({shard: keys[:RENEW_KEYS_MAX] for shard, keys in due.items()}, 0)
+            due = {shard: rest for shard, keys in due.items() if (rest := keys[RENEW_KEYS_MAX:])}
 
     def left(self, shard: ShardId, key: bytes) -> TtlResult | Answer:
         """Return a key's remaining TTL from the applied state, or a rejection."""
         found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
         if isinstance(found, Answer):
             return found
-        row, life = found
-        lives = self._machine.lifetimes(shard)
-        assert lives is not None, "the shard is served here"
-        left_ms = None if life is None else self._left_ms(shard, life)
-        return TtlResult(row.version, left_ms, lives.first != NEVER)
+        row, entry = found
+        ttls = self._machine.lifetimes(shard)
+        assert ttls is not None, "the shard is served here"
+        left_ms = None if entry is None else self._left_ms(shard, entry)
+        return TtlResult(row.version, left_ms, ttls.first != NEVER)
 
     def row_with_ttl(self, rows: Reader, shard: ShardId, key: bytes) -> RowWithTtl | Answer:
         """Like `left`, but also return the key's value."""
-        lives = self._machine.lifetimes(shard)
+        ttls = self._machine.lifetimes(shard)
         # Every TTL entry has an index row, and `first` is never later than the earliest of those.
-        if lives is not None and lives.first == NEVER:
+        if ttls is not None and ttls.first == NEVER:
             plain = self._machine.get(rows, shard, key)
             return plain if isinstance(plain, Answer) else _new(RowWithTtl, (*plain, None))
         found = self._machine.row_with_ttl(rows, shard, key)
         if isinstance(found, Answer):
             return found
-        row, life = found
-        left_ms = None if life is None else self._left_ms(shard, life)
+        row, entry = found
+        left_ms = None if entry is None else self._left_ms(shard, entry)
         return _new(RowWithTtl, (*row, left_ms))
 
-    def _left_ms(self, shard: ShardId, life: TtlEntry) -> int:
+    def _left_ms(self, shard: ShardId, entry: TtlEntry) -> int:
         """Return the remaining TTL. It is 0 for every key that `end_if_due` would expire."""
-        lives = self._machine.lifetimes(shard)
-        assert lives is not None, "the shard is served here"
-        now = self._over(shard) if self._can_advance_time else lives.time
-        return min(max(life.due - now, 0), life.ttl)
+        ttls = self._machine.lifetimes(shard)
+        assert ttls is not None, "the shard is served here"
+        now = self._over(shard) if self._can_advance_time else ttls.time
+        return min(max(entry.due - now, 0), entry.ttl)
 
     def passed(self, shard: ShardId, key: bytes) -> TtlElapsed | None:
         """Return how much of a key's TTL has elapsed, according to the applied state.
@@ -410,14 +410,14 @@ class KeyExpirer:
         the key has no TTL, is absent or is not served here.
         """
         found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
-        life = None if isinstance(found, Answer) else found[1]
-        if life is None:
+        entry = None if isinstance(found, Answer) else found[1]
+        if entry is None:
             return None
         left = self.left(shard, key)
         assert isinstance(left, TtlResult) and left.left_ms is not None, (
             "the TTL entry was just found"
         )
-        return TtlElapsed(life.ttl, life.ttl - left.left_ms)
+        return TtlElapsed(entry.ttl, entry.ttl - left.left_ms)
 
     def _wall_ms(self) -> int:
         return 0 if self._wall is None else max(self._wall(), 0)
@@ -454,16 +454,16 @@ class KeyExpirer:
         """Return the shards that have keys to check, most overdue first."""
         waiting = []
         for shard in self._clocks.shards:
-            lives = self._machine.lifetimes(shard)
-            if lives is not None and lives.first != NEVER:
-                late = self._over(shard) - lives.first
-                if late >= 0 and self._is_calm(shard):
+            ttls = self._machine.lifetimes(shard)
+            if ttls is not None and ttls.first != NEVER:
+                late = self._over(shard) - ttls.first
+                if late >= 0 and self._is_grace_over(shard):
                     waiting.append((-late, shard))
         return [shard for _, shard in sorted(waiting)[:SHARDS_AT_ONCE]]
 
     async def _end_due(self) -> None:
         while self._can_advance_time and (shards := self._due()[: self._keys // SHARD_KEYS_MIN]):
-            begun, asked = self._rsm.ending_seconds, self._loop.time()
+            begun, started = self._rsm.ending_seconds, self._loop.time()
             self._rsm.times_ends = True
             try:
                 done = await self._expire(
@@ -474,7 +474,7 @@ class KeyExpirer:
             if not done:
                 return  # retry at the next timer tick
             took = self._rsm.ending_seconds - begun
-            share = (self._loop.time() - asked) * BUSY_SHARE
+            share = (self._loop.time() - started) * BUSY_SHARE
             may_take = min(max(share, BUSY_SECONDS), BUSY_SECONDS_MAX)
             if took > may_take:
                 self._keys = max(self._keys // 2, KEYS_MIN)
@@ -487,7 +487,7 @@ class KeyExpirer:
         shards = [
             shard
             for shard in self._clocks.shards
-            if (lives := self._machine.lifetimes(shard)) is not None and lives.first != NEVER
+            if (ttls := self._machine.lifetimes(shard)) is not None and ttls.first != NEVER
         ]
         if shards and self._can_advance_time:
             await self._expire(dict.fromkeys(shards, ()), 0)

@@ -37,7 +37,7 @@ from shardkv.protocol.locks import (
     QueueQuestion,
     QueueStatus,
     decode_queue,
-    encode_standing,
+    encode_queue_status,
     lock_of,
 )
 from shardkv.server.change_feed import ChangeFeed, ChangeFeedService
@@ -58,12 +58,12 @@ class QueueService:
     """Serves lock queue requests for all groups on a node.
 
     Args:
-        news: Provides change notifications. Queue requests count toward its limit on pending
+        change_feed: Provides change notifications. Queue requests count toward its limit on pending
             requests.
     """
 
-    def __init__(self, transport: Transport, news: ChangeFeedService) -> None:
-        self._news = news
+    def __init__(self, transport: Transport, change_feed: ChangeFeedService) -> None:
+        self._change_feed = change_feed
         self._loop = asyncio.get_running_loop()
         transport.serve(QUEUE, self.queue)
 
@@ -73,21 +73,21 @@ class QueueService:
             question = decode_queue(body)
         except BadFrame as error:
             raise Refused(INVALID, str(error)) from None
-        news = self._news.of(question.gid)
-        if news is None:
-            return encode_standing(Status.NO_SUCH_GROUP)
-        if not self._news.has_room:
-            return encode_standing(Status.BUSY)
-        self._news.questions += 1
+        change_feed = self._change_feed.of(question.gid)
+        if change_feed is None:
+            return encode_queue_status(Status.NO_SUCH_GROUP)
+        if not self._change_feed.has_room:
+            return encode_queue_status(Status.BUSY)
+        self._change_feed.questions += 1
         try:
-            standing = await self._standing(news, question)
+            queue_status = await self._queue_status(change_feed, question)
         finally:
-            self._news.questions -= 1
-        return encode_standing(Status.ANSWERED, standing)
+            self._change_feed.questions -= 1
+        return encode_queue_status(Status.ANSWERED, queue_status)
 
-    async def _standing(self, news: ChangeFeed, question: QueueQuestion) -> QueueStatus:
+    async def _queue_status(self, change_feed: ChangeFeed, question: QueueQuestion) -> QueueStatus:
         """Return the key's status as soon as it is first in the queue or the request times out."""
-        server = news.server
+        server = change_feed.server
         server.look_for(question.config_number)
         shard = server.routing(question.key)
         now = self._loop.time()
@@ -97,7 +97,7 @@ class QueueService:
             if found is QueueStatus.ABSENT and self._loop.time() < appears:
                 await self._next_batch(server, appears)
             elif isinstance(found, bytes) and self._loop.time() < until:
-                await news.change_of(found, until)
+                await change_feed.change_of(found, until)
             else:
                 return found if isinstance(found, QueueStatus) else QueueStatus.BEHIND
         return QueueStatus.UNKNOWN
@@ -137,18 +137,18 @@ def locks_held(machine: StoreMachine, rows: Reader) -> Iterator[LockInfo]:
     """Yield the locks whose claims are in the shards served here."""
     for number in range(machine.nshards):
         shard = ShardId(number)
-        lives = machine.lifetimes(shard)
-        if lives is None or not lives.claims:
+        ttls = machine.lifetimes(shard)
+        if ttls is None or not ttls.claims:
             continue
         queues: dict[bytes, list[Row]] = {}
-        for key in [*lives.claims]:
+        for key in [*ttls.claims]:
             found = machine.row_with_ttl(rows, shard, key)
             if isinstance(found, Answer):
                 continue
-            row, life = found
+            row, entry = found
             name = lock_of(key)
-            if life is None or name is None:
-                lives.claims.pop(key, None)  # released, or no longer a claim
+            if entry is None or name is None:
+                ttls.claims.pop(key, None)  # released, or no longer a claim
             else:
                 queues.setdefault(name, []).append(row)
         for name, claims in queues.items():

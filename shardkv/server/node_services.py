@@ -45,7 +45,7 @@ class NodeServices:
     """The dependencies that a node gives its groups. The defaults trace and reject nothing."""
 
     meter: RequestMetrics = field(default_factory=loop_meter)
-    roomy: Callable[[], bool] = always
+    has_disk_space: Callable[[], bool] = always
     """Returns whether the node has enough free disk space for client writes."""
     give_way: Callable[[], object] | None = None
     """See `ReplicatedStateMachine`."""

@@ -239,13 +239,13 @@ def read_page(
             break
         parts[places[locked[1]]] = LOCKED  # no key precedes it, so continue without its shard
         del places[locked[1]], spans[locked[1]]
-    alike: dict[tuple[int, bool], ShardPage] = {}
+    pages_by_state: dict[tuple[int, bool], ShardPage] = {}
     for at, place in enumerate(places):
         if (more := least.more(at)) is not None:
-            told = machine.epoch(shards[place]), more or end is not None
-            if told not in alike:
-                alike[told] = ShardPage(*told)
-            parts[place] = alike[told]
+            page_state = machine.epoch(shards[place]), more or end is not None
+            if page_state not in pages_by_state:
+                pages_by_state[page_state] = ShardPage(*page_state)
+            parts[place] = pages_by_state[page_state]
     return ListReply(Status.ANSWERED, machine.number, server.replica.applied, tuple(parts), rows)
 
 

@@ -58,7 +58,7 @@ class SessionExpiry:
 
     def __init__(self, server: GroupServer) -> None:
         self._server = server
-        self._reign: LeaderExpiryState | None = None
+        self._leader_state: LeaderExpiryState | None = None
         self._task = LeaderTask(server.rsm, self._forget_old, "failed to expire idle sessions")
 
     async def close(self) -> None:
@@ -66,9 +66,9 @@ class SessionExpiry:
         await self._task.close()
 
     async def _forget_old(self) -> None:
-        reign = self._reign = LeaderExpiryState(self._server)
+        state = self._leader_state = LeaderExpiryState(self._server)
         while True:
-            await reign.look()
+            await state.look()
             await asyncio.sleep(SURVEY_SECONDS)
 
     # For embedded stores, whose process may run for only a second
@@ -79,8 +79,8 @@ class SessionExpiry:
 
     async def say(self) -> None:
         """Record the age of the shards before the store is closed."""
-        if self._reign is not None:
-            await self._reign.say()
+        if self._leader_state is not None:
+            await self._leader_state.say()
 
 
 class LeaderExpiryState:
@@ -92,7 +92,7 @@ class LeaderExpiryState:
         self._looks = 0
         self._seen: _Seen = {}
         self._seen_at = 0.0  # start time of the last scan
-        self._told: dict[ShardId, float] = {}
+        self._noted_at: dict[ShardId, float] = {}
         """The loop time up to which each shard's age is recorded, if it has records or notes."""
         self._notes: dict[tuple[ShardId, int], frozenset[SessionPosition]] = {}
         """For each note, the session positions that were still current at the last scan."""
@@ -106,7 +106,7 @@ class LeaderExpiryState:
             commands += self._look_at(shard, await self._sessions_of(shard), before)
             await asyncio.sleep(0)
         await self._propose(commands)
-        if self._looks and not self._looks & (self._looks - 1) and self._server.roomy():
+        if self._looks and not self._looks & (self._looks - 1) and self._server.has_disk_space():
             await self._write_notes()
         self._looks += 1
 
@@ -115,30 +115,32 @@ class LeaderExpiryState:
     ) -> list[Command]:
         """Return the expiry commands that are due for one shard."""
         machine, rows = self._server.machine, self._server.replica.store.reader
-        life, now = machine.names(rows, shard), self._loop.time()
-        if life is None:  # another group serves it
-            self._told.pop(shard, None)
+        stats, now = machine.names(rows, shard), self._loop.time()
+        if stats is None:  # another group serves it
+            self._noted_at.pop(shard, None)
             return []
         notes = {session: last for session, last in used if idle_notes.since(last) is not None}
         clients = [stand for stand in used if stand[0] not in notes]
         for note, last in notes.items():
             if (shard, note) not in self._notes:
-                self._read_note(shard, note, last, life, clients, before)
+                self._read_note(shard, note, last, stats, clients, before)
         idle = idle_sessions(shard, clients, now, before, self._seen)
-        standing = frozenset(clients).difference(idle)
+        active = frozenset(clients).difference(idle)
         for note, last in notes.items():
-            self._notes[shard, note] &= standing
+            self._notes[shard, note] &= active
             if not self._notes[shard, note]:
                 del self._notes[shard, note]
                 idle.append((SessionId(note), last))
         commands = _expire(shard, idle)
-        if not life.names and not notes:  # nothing in this shard depends on its age
-            self._told.pop(shard, None)
+        if not stats.names and not notes:  # nothing in this shard depends on its age
+            self._noted_at.pop(shard, None)
             return commands
-        passed = now - self._told.setdefault(shard, now)
-        if passed >= PASS_SECONDS or (life.names and machine.has_old_names(rows, shard, life.age)):
+        passed = now - self._noted_at.setdefault(shard, now)
+        if passed >= PASS_SECONDS or (
+            stats.names and machine.has_old_names(rows, shard, stats.age)
+        ):
             # Count each interval at most once, even if the proposal is lost.
-            self._told[shard] = now
+            self._noted_at[shard] = now
             commands.append(PassTime(shard, _passed_ms(passed)))
         return commands
 
@@ -147,7 +149,7 @@ class LeaderExpiryState:
         shard: ShardId,
         note: int,
         last: int,
-        life: IdempotencyStats,
+        stats: IdempotencyStats,
         clients: Sequence[SessionPosition],
         before: _Seen,
     ) -> None:
@@ -156,7 +158,7 @@ class LeaderExpiryState:
         stands = frozenset([stand for stand in clients if idle_notes.digest(stand) in said])
         age = idle_notes.since(last)
         assert age is not None, "the session is an idle note"
-        since = self._loop.time() - max(life.age - age, 0) / 1000
+        since = self._loop.time() - max(stats.age - age, 0) / 1000
         for session, at in stands:
             known = before.get((shard, session))
             if known is None or known[0] != at or known[1] > since:
@@ -177,11 +179,11 @@ class LeaderExpiryState:
         rows, now, commands = self._server.replica.store.reader, self._loop.time(), []
         for number in range(self._server.machine.nshards):
             shard = ShardId(number)
-            life = self._server.machine.names(rows, shard)
-            if life is not None and life.names:
-                begun = self._told.get(shard, self._seen_at)
+            stats = self._server.machine.names(rows, shard)
+            if stats is not None and stats.names:
+                begun = self._noted_at.get(shard, self._seen_at)
                 commands.append(PassTime(shard, _passed_ms(now - begun)))
-                self._told[shard] = now
+                self._noted_at[shard] = now
         await self._propose(commands)
 
     async def _write_notes(self) -> None:
@@ -204,12 +206,13 @@ class LeaderExpiryState:
         parts.sort(key=lambda part: part[1][-1][0])
         for shard, some in parts[:NOTES_AT_ONCE]:
             (opened,) = await self._propose([OpenSession(shard)])
-            life = self._server.machine.names(self._server.replica.store.reader, shard)
-            if opened is None or life is None:
+            stats = self._server.machine.names(self._server.replica.store.reader, shard)
+            if opened is None or stats is None:
                 continue
             note, stands = SessionId(opened.facts[0]), [stand for _, stand in some]
-            told = self._told.setdefault(shard, self._loop.time())
-            age = life.age + int((some[-1][0] - told) * 1000)  # all have been idle since this age
+            noted_at = self._noted_at.setdefault(shard, self._loop.time())
+            # All of these sessions have been idle since this age.
+            age = stats.age + int((some[-1][0] - noted_at) * 1000)
             self._notes[shard, note] = frozenset(stands)
             await self._propose(list(idle_notes.lines(shard, note, age, stands)))
 
@@ -259,11 +262,11 @@ def idle_sessions(
 ) -> list[tuple[SessionId, int]]:
     """Return the sessions that reached the idle timeout, and record all positions in `seen`."""
     full = len(used) > SESSIONS_MAX * 3 // 4
-    patience = SESSION_IDLE_SECONDS_WHEN_FULL if full else SESSION_IDLE_SECONDS
+    idle_limit = SESSION_IDLE_SECONDS_WHEN_FULL if full else SESSION_IDLE_SECONDS
     idle: list[tuple[SessionId, int]] = []
     for session, last in used:
         last_before, since = before.get((shard, session), (-1, now))
         seen[shard, session] = (last, since if last == last_before else now)
-        if last == last_before and now - since >= patience:
+        if last == last_before and now - since >= idle_limit:
             idle.append((SessionId(session), last))
     return idle

@@ -106,14 +106,14 @@ class SessionOwners:
         gids = view.config.shards[shard], view.config.previous[shard]
         members = {to: None for gid in gids if gid != NO_GROUP for to in members_of(view, gid)}
         said: asyncio.Queue[str | None] = asyncio.Queue()
-        asked = [asyncio.create_task(self._ask(to, session, said)) for to in members]
+        requests = [asyncio.create_task(self._ask(to, session, said)) for to in members]
         try:
-            for _ in asked:
+            for _ in requests:
                 if (owner := await said.get()) is not None:
                     return owner
             return None
         finally:
-            await cancel_and_wait(*asked)
+            await cancel_and_wait(*requests)
 
     async def _ask(self, to: Address, session: Session, said: "asyncio.Queue[str | None]") -> None:
         try:

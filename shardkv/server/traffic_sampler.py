@@ -19,7 +19,7 @@ from math import ceil, exp, log
 from random import Random
 from typing import Final
 
-from shardkv.protocol.commands import Batch, Commit, HintedWrite, Mutation, Prepare, Prolong
+from shardkv.protocol.commands import Batch, Commit, HintedWrite, Mutation, Prepare, RenewTtls
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.kv import FailureReason, Operation, Proposal
 from shardkv.protocol.reads import KeyRead, Refusal
@@ -163,6 +163,6 @@ def _written_keys(proposal: Proposal) -> Sequence[bytes]:
         return [write.key for write in command.writes]
     if isinstance(command, Commit):
         return [write.key for part in command.parts for write in part.writes]
-    if isinstance(command, Prolong):
+    if isinstance(command, RenewTtls):
         return [key for key, _ in command.keys]
     return ()

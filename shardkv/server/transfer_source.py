@@ -6,7 +6,7 @@ depend on the shard's size.
 
 If the backlog does not shrink, the leader rate-limits the bytes written to the shard, and halves
 the rate repeatedly. Writes wait before admission, never in the state machine. After
-`ROUNDS_IN_VAIN_MAX` rounds without progress, the leader freezes the shard regardless of the
+`STALLED_ROUNDS_MAX` rounds without progress, the leader freezes the shard regardless of the
 backlog, so the transfer always finishes (L4).
 
 This state exists only in the leader's memory. A new leader starts over, which costs only additional
@@ -27,9 +27,9 @@ from shardkv.limits import (
     CHUNK_BYTES_MAX,
     FREEZE_BYTES,
     HOLD_SECONDS,
-    ROUNDS_IN_VAIN_MAX,
     ROUNDS_UNTIL_SLOWER,
     SLOWED_BYTES_PER_SECOND,
+    STALLED_ROUNDS_MAX,
     WRITE_OVERHEAD_BYTES,
 )
 from shardkv.protocol.command_codec import encode
@@ -51,7 +51,7 @@ class TransferProgress:
     may therefore take many rounds without being throttled.
 
     The transfer still finishes (L4). The number of rounds with progress is bounded by the number of
-    change rows. The number without progress is bounded by `ROUNDS_IN_VAIN_MAX` for each halving of
+    change rows. The number without progress is bounded by `STALLED_ROUNDS_MAX` for each halving of
     the backlog. That counter is reset at each halving because some rounds of a large transfer are
     slow on any disk.
 
@@ -61,8 +61,8 @@ class TransferProgress:
     def __init__(self) -> None:
         self.level = 0
         self._last: tuple[int, int] | None = None
-        self._in_vain = 0  # consecutive rounds without progress
-        self._in_vain_ever = 0  # rounds without progress since the backlog last halved
+        self._stalled_rounds = 0  # consecutive rounds without progress
+        self._stalled_rounds_total = 0  # rounds without progress since the backlog last halved
         self._least = 0  # the backlog when it last halved
         self._paid_until = 0.0  # loop time in seconds
 
@@ -71,20 +71,20 @@ class TransferProgress:
         last, self._last = self._last, (counter, total)
         left = total - counter
         if last is None or 2 * left <= self._least:
-            self._least, self._in_vain_ever = left, 0
+            self._least, self._stalled_rounds_total = left, 0
         if last is None or 2 * (total - last[1]) <= counter - last[0] > 0:
-            self._in_vain = 0
+            self._stalled_rounds = 0
             return
-        self._in_vain += 1
-        self._in_vain_ever += 1
-        if self._in_vain >= ROUNDS_UNTIL_SLOWER:
-            self._in_vain = 0
+        self._stalled_rounds += 1
+        self._stalled_rounds_total += 1
+        if self._stalled_rounds >= ROUNDS_UNTIL_SLOWER:
+            self._stalled_rounds = 0
             self.level += 1
 
     @property
     def has_failed(self) -> bool:
         """Whether throttling has failed, so that the shard must be frozen with its backlog."""
-        return self._in_vain_ever >= ROUNDS_IN_VAIN_MAX
+        return self._stalled_rounds_total >= STALLED_ROUNDS_MAX
 
     def pay(self, size: int, restarts: int, now: float) -> float:
         """Charge `size` bytes to the rate limit, and return the delay, at most `HOLD_SECONDS`."""
@@ -162,8 +162,8 @@ class TransferSource:
         # takes one RPC and one commit, and waiting longer would only slow the writers.
         enough = CHUNK_BYTES_MAX if pace.level else FREEZE_BYTES
         # Measuring the backlog reads it. The response reads it again, because it may change.
-        asked = request._replace(bytes_max=enough)
-        left = machine.changes_left(self._replica.store.reader, asked)
+        bounded = request._replace(bytes_max=enough)
+        left = machine.changes_left(self._replica.store.reader, bounded)
         if isinstance(left, Answer) or (left and not pace.has_failed):
             return
         try:

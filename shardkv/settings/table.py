@@ -108,7 +108,7 @@ def _key(key: Key) -> Any:
     return dataclasses.field(default=key.default, metadata={"key": key})
 
 
-RIGHTS_AGE_SECONDS_MIN: Final = 5
+PERMISSIONS_AGE_SECONDS_MIN: Final = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -321,10 +321,10 @@ class NodeConfig:
                 f"heal_dead_seconds ({self.heal_dead_seconds}): a node is marked suspect "
                 "before it is marked dead"
             )
-        if 0 < self.rights_age_max_seconds < RIGHTS_AGE_SECONDS_MIN:
+        if 0 < self.rights_age_max_seconds < PERMISSIONS_AGE_SECONDS_MIN:
             raise ConfigError(
                 f"rights_age_max_seconds ({self.rights_age_max_seconds}) must be 0 or at least "
-                f"{RIGHTS_AGE_SECONDS_MIN}: a healthy node is in contact with the controller "
+                f"{PERMISSIONS_AGE_SECONDS_MIN}: a healthy node is in contact with the controller "
                 "only every 2 s"
             )
         own = [self.bound(one) for one in (self.client, self.peer, self.http)]

@@ -185,7 +185,7 @@ class CertificateReloader:
         self._files, self._clock = files, clock
         self._stamp = _stamp(files)
         self._material = files.read()
-        self._looked_at = self._judged_at = clock()
+        self._looked_at = self._validated_at = clock()
         self.not_used = ""
         """The reason that the current files are not in use, or "" if they are."""
 
@@ -198,9 +198,9 @@ class CertificateReloader:
         if now - self._looked_at >= LOOK_SECONDS:
             self._looked_at = now
             stamp = _stamp(self._files)
-            again = self.not_used and now - self._judged_at >= AGAIN_SECONDS
+            again = self.not_used and now - self._validated_at >= AGAIN_SECONDS
             if stamp != self._stamp or again:
-                self._stamp, self._judged_at = stamp, now
+                self._stamp, self._validated_at = stamp, now
                 self._renew()
         return self._material
 

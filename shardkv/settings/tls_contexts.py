@@ -62,10 +62,10 @@ def flaw(material: Material) -> str:
     """
     if not material.certificate:
         return "the server requires a client certificate, but none is configured"
-    judge = client_context(material)
-    judge.check_hostname = False
+    verifier = client_context(material)
+    verifier.check_hostname = False
     try:
-        _shown_to(judge, material)
+        _shown_to(verifier, material)
     except ssl.SSLCertVerificationError as error:
         return f"the local certificate {certificate_problem(error)}"
     except ssl.SSLError as error:
@@ -78,9 +78,9 @@ def not_after(material: Material) -> float:
 
     The time may be in the past. Other CAs in the CA file are ignored, since they may be obsolete.
     """
-    judge = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    judge.load_verify_locations(cadata=material.ca.decode())
-    authorities = judge.get_ca_certs()
+    verifier = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    verifier.load_verify_locations(cadata=material.ca.decode())
+    authorities = verifier.get_ca_certs()
     own = _own(material)
     if not own:
         return min(map(_end, authorities), default=inf)
@@ -127,22 +127,22 @@ def _own(material: Material) -> dict[str, Any] | None:
     """Return the parsed local certificate, regardless of its issuer and validity period."""
     if not material.certificate:
         return None
-    judge = client_context(material)
-    judge.check_hostname = False
-    judge.load_verify_locations(cadata=material.certificate.decode())
-    judge.verify_flags |= X509_V_FLAG_NO_CHECK_TIME | ssl.VERIFY_X509_PARTIAL_CHAIN
+    verifier = client_context(material)
+    verifier.check_hostname = False
+    verifier.load_verify_locations(cadata=material.certificate.decode())
+    verifier.verify_flags |= X509_V_FLAG_NO_CHECK_TIME | ssl.VERIFY_X509_PARTIAL_CHAIN
     with suppress(ssl.SSLError):  # `flaw` reports the cause.
-        return _shown_to(judge, material)
+        return _shown_to(verifier, material)
     return None
 
 
-def _shown_to(judge: ssl.SSLContext, material: Material) -> dict[str, Any] | None:
-    """Return the local certificate as verified by the client context `judge`. Raises SSLError."""
+def _shown_to(verifier: ssl.SSLContext, material: Material) -> dict[str, Any] | None:
+    """Return the local certificate as verified by `verifier`, or raise `SSLError`."""
     shows = server_context(material, ask=False)
-    to_judge, to_shower = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_verifier, to_presenter = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (
-        judge.wrap_bio(to_judge, to_shower),
-        shows.wrap_bio(to_shower, to_judge, server_side=True),
+        verifier.wrap_bio(to_verifier, to_presenter),
+        shows.wrap_bio(to_presenter, to_verifier, server_side=True),
     )
     for _ in range(HANDSHAKE_TURNS):
         for end in ends:

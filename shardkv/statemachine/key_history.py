@@ -92,7 +92,7 @@ class KeyHistory:
             row = _WRITER.pack(_FORMAT, version, stamp.writer, stamp.counter)
             rows.put(self._prefix + b"w" + key, row)
 
-    def bury(self, rows: Rows, key: bytes, version: int, stamp: Stamp) -> None:
+    def record_delete(self, rows: Rows, key: bytes, version: int, stamp: Stamp) -> None:
         """Record the delete of a tracked key."""
         writer_key = self._prefix + b"w" + key
         if rows.get(writer_key) is not None:

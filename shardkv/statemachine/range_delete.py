@@ -50,7 +50,7 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows) -> StepResult
     if resume is not None:
         hi = base + resume
 
-    doomed: list[bytes] = []
+    to_delete: list[bytes] = []
     examined = highest = 0
     bytes_left = command.keys_max * BYTES_PER_KEY
     is_blocked = resume is not None
@@ -64,7 +64,7 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows) -> StepResult
             if has_locks and unfinished.locks(key):
                 resume, is_blocked = key, True
                 break
-            doomed.append(key)
+            to_delete.append(key)
             version = row_version(row_key, row)
             if version > highest:
                 highest = version
@@ -75,11 +75,11 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows) -> StepResult
 
     held.delete(highest, rows)
     is_tracking = held.history.tracks_any
-    for key in doomed:
+    for key in to_delete:
         rows.delete(base + key)
         if is_tracking:
             held.record_delete(key, rows)
-    return StepResult(len(doomed), resume)
+    return StepResult(len(to_delete), resume)
 
 
 def _is_kept(key: bytes) -> bool:

@@ -175,7 +175,7 @@ class HeldShard:
         if self.history.tracks(key):
             self.highest = self.highest_deleted = self.highest + 1
             self.store_versions(rows)
-            self.history.bury(rows, key, self.highest, stamp)
+            self.history.record_delete(rows, key, self.highest, stamp)
 
     def last_delete(self, rows: Reader, key: bytes) -> int:
         """Return an upper bound on the version of an absent key's last delete."""

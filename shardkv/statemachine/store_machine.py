@@ -10,7 +10,7 @@ transactions are in `transactions.py` (one group) and `two_phase_commit.py` (sev
 
 **TTLs.** `ttl.py` defines the rows and explains why every key expires, but never early. Three
 commands drive expiry: `At` wraps a command that sets or renews TTLs and carries the current time,
-`Expire` deletes the keys that are due, and `Prolong` renews or changes TTLs.
+`Expire` deletes the keys that are due, and `RenewTtls` renews or changes TTLs.
 
 The clock of a shard that is not served here is never updated, because it migrates with the other
 rows and must not change after the freeze (S4). An `At` that is applied after the freeze therefore
@@ -63,9 +63,9 @@ from shardkv.protocol.commands import (
     PassTime,
     Prepare,
     PreparedId,
-    Prolong,
     Raise,
     Renew,
+    RenewTtls,
     Restart,
     Settle,
     Stamp,
@@ -118,7 +118,7 @@ LAZY_DIGEST_BYTES_MAX: Final = 512
 A session identifies a larger command by its digest from the start, which bounds the session's
 memory.
 """
-_Several: TypeAlias = Batch | DeleteRange | Commit | Prepare | Prolong
+_Several: TypeAlias = Batch | DeleteRange | Commit | Prepare | RenewTtls
 FILES_LEVEL: Final = 3
 """From this feature level on, every replica rejects an append to the head of a file."""
 _Puts: TypeAlias = tuple[BatchWrite, ...]
@@ -127,7 +127,7 @@ LATE_BIRTH_LEVEL: Final = 4
 
 The level selects the behavior because all replicas of a group must agree.
 """
-TimedCommand: TypeAlias = Commit | Prepare | Prolong | Finish
+TimedCommand: TypeAlias = Commit | Prepare | RenewTtls | Finish
 """The commands that `At` may wrap."""
 
 
@@ -209,9 +209,9 @@ class StoreMachine(OwnedShards):
                 yield held.id, missing
 
     def spans(
-        self, shards: Sequence[ShardId], afters: Sequence[bytes | None], prefix: bytes
+        self, shards: Sequence[ShardId], cursors: Sequence[bytes | None], prefix: bytes
     ) -> list[Range | Answer]:
-        """Return each shard's row range for the keys with `prefix` that follow `afters`.
+        """Return each shard's row range for the keys with `prefix` that follow `cursors`.
 
         A shard that is not served yields a rejection instead. The caller must read the ranges
         before its next `await`, for the reason given in `get`. The client's key starts at offset
@@ -220,7 +220,7 @@ class StoreMachine(OwnedShards):
         end = after_prefix(DATA + prefix)
         found: list[Range | Answer] = []
         last, begin = None, prefix
-        for shard, after in zip(shards, afters, strict=True):
+        for shard, after in zip(shards, cursors, strict=True):
             if after != last:  # rare: a listing usually resumes after the same key in all shards
                 last, begin = after, prefix if after is None else max(prefix, after + b"\0")
             held = self._shards[shard]
@@ -305,10 +305,10 @@ class StoreMachine(OwnedShards):
         if isinstance(decoded, Raise):
             return self._raise(decoded, rows)
         if isinstance(decoded, At):
-            told = self._hear(decoded, rows)
-            if isinstance(told, Answer):
-                return told
-            decoded = told
+            result = self._hear(decoded, rows)
+            if isinstance(result, Answer):
+                return result
+            decoded = result
         if decoded.shard >= self.nshards:
             return _BAD_COMMAND
         held = self._shards[decoded.shard]
@@ -333,8 +333,8 @@ class StoreMachine(OwnedShards):
                 return self._forget(held, decoded, rows)
             case Expire():
                 return self._expire(held, decoded, rows)
-            case Prolong():
-                return self._prolong(held, decoded, rows)
+            case RenewTtls():
+                return self._renew_ttls(held, decoded, rows)
             case OpenSession():
                 return self._open_session(held, rows)
             case OpenSessionFor():
@@ -844,11 +844,11 @@ class StoreMachine(OwnedShards):
         for shard, checks, _ in parts:
             if checks:
                 data_prefix = self._shards[shard].data_prefix
-                untrue = transactions.first_failed_check(rows, data_prefix, checks)
-                if untrue is not None:
-                    return Answer(Code.CHECK_FAILED, (before + untrue[0], untrue[1]))
+                failed_check = transactions.first_failed_check(rows, data_prefix, checks)
+                if failed_check is not None:
+                    return Answer(Code.CHECK_FAILED, (before + failed_check[0], failed_check[1]))
                 before += len(checks)
-        if self._are_mere_puts(parts):  # nothing else can fail, so no overlay is needed
+        if self._are_plain_puts(parts):  # nothing else can fail, so no overlay is needed
             versions: list[int] = []
             for shard, _, writes in parts:
                 versions += self._put_all(self._shards[shard], cast(_Puts, writes), rows)
@@ -877,7 +877,7 @@ class StoreMachine(OwnedShards):
             apply_buffered_writes(tried, self._noting(held, rows))
         return Answer(Code.OK, tuple(facts))
 
-    def _are_mere_puts(self, parts: tuple[Part, ...]) -> bool:
+    def _are_plain_puts(self, parts: tuple[Part, ...]) -> bool:
         """Return whether all writes are unconditional puts and no shard is being transferred.
 
         During a transfer, the overlay ensures that each row is tracked once per transaction,
@@ -959,9 +959,9 @@ class StoreMachine(OwnedShards):
         is_piece = command.is_piece
         if not unfinished.admits(id_, is_piece) or unfinished.excludes(command.checks, writes):
             return _TAKEN
-        untrue = transactions.first_failed_check(rows, held.data_prefix, command.checks)
-        if untrue is not None:
-            return Answer(Code.CHECK_FAILED, untrue)
+        failed_check = transactions.first_failed_check(rows, held.data_prefix, command.checks)
+        if failed_check is not None:
+            return Answer(Code.CHECK_FAILED, failed_check)
         highest = held.highest, held.highest_deleted
         facts: list[int] = []
         kept: list[PreparedWrite] = []
@@ -1041,7 +1041,7 @@ class StoreMachine(OwnedShards):
             return Answer(Code.BAD_COMMAND)
         if isinstance(command, Finish):
             oldest = LATE_BIRTH_LEVEL
-        elif isinstance(command, Commit | Prepare | Prolong):
+        elif isinstance(command, Commit | Prepare | RenewTtls):
             oldest = oldest_format(command)
         else:
             return Answer(Code.BAD_COMMAND)
@@ -1077,7 +1077,7 @@ class StoreMachine(OwnedShards):
         )
         return Answer(Code.OK, (ended,))
 
-    def _prolong(self, held: HeldShard, command: Prolong, rows: Rows) -> Answer:
+    def _renew_ttls(self, held: HeldShard, command: RenewTtls, rows: Rows) -> Answer:
         """Renew or change TTLs.
 
         The result's facts are the positions of the keys that are absent or were overwritten.
@@ -1086,9 +1086,9 @@ class StoreMachine(OwnedShards):
             return Answer(Code.TOO_EARLY, (self.level,))
         if not held.serves:
             return self._elsewhere(held)
-        noting, lives = self._noting(held, rows), held.lifetimes
+        noting, ttls = self._noting(held, rows), held.lifetimes
         if not command.ttls:
-            renewed = [lives.renew(noting, key, version) for key, version in command.keys]
+            renewed = [ttls.renew(noting, key, version) for key, version in command.keys]
             if self._are_to_come(held, command, rows):
                 return LOCKED  # the other keys were renewed anyway
             return Answer(Code.OK, tuple([at for at, done in enumerate(renewed) if not done]))
@@ -1103,16 +1103,16 @@ class StoreMachine(OwnedShards):
         gone = []
         for at, ((key, version), ttl) in enumerate(zip(command.keys, command.ttls, strict=True)):
             if ttl is None:
-                done = lives.renew(noting, key, version)
+                done = ttls.renew(noting, key, version)
             else:
-                done = lives.give(noting, key, version, ttl)
+                done = ttls.give(noting, key, version, ttl)
             if not done:
                 gone.append(at)
         answer = Answer(Code.OK, tuple(gone))
         self._record_many(held, command, digest, answer, noting)
         return answer
 
-    def _are_to_come(self, held: HeldShard, command: Prolong, rows: Reader) -> bool:
+    def _are_to_come(self, held: HeldShard, command: RenewTtls, rows: Reader) -> bool:
         """Return whether a prepared write may be about to give a key the requested version.
 
         That is so if the key is write-locked and is absent or has a different version. The client
@@ -1175,13 +1175,13 @@ def _do(held: HeldShard, write: PreparedWrite, rows: Rows, *, late: bool) -> Non
             rows.delete(key)
         held.record_delete(write.key, rows)
         return
-    lives = held.lifetimes
-    known = lives.version(rows, write.key) if write.ttl == KEEPS else 0
+    ttls = held.lifetimes
+    known = ttls.version(rows, write.key) if write.ttl == KEEPS else 0
     before = b"" if row is None else row[ROW_OVERHEAD_BYTES:]
     rows.put(key, encode_row(write.version, before + write.value))
     if write.ttl == KEEPS:
-        lives.keep(rows, write.key, known, write.version)
+        ttls.keep(rows, write.key, known, write.version)
     elif write.ttl:
         # Even if the `Finish` carried no time, the deadline is at least the one set at `Prepare`.
-        due = max(write.due, lives.time + write.ttl) if late else write.due
-        lives.begin(rows, write.key, write.version, write.ttl, due)
+        due = max(write.due, ttls.time + write.ttl) if late else write.due
+        ttls.begin(rows, write.key, write.version, write.ttl, due)

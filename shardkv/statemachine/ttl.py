@@ -81,8 +81,8 @@ class TtlTable:
         "_data",
         "_end",
         "_front",
-        "_lives",
         "_prefix",
+        "_ttl_prefix",
         "are_loaded",
         "claims",
         "first",
@@ -94,7 +94,7 @@ class TtlTable:
     def __init__(self, prefix: bytes, data_prefix: bytes) -> None:
         self._prefix = prefix
         self._data = data_prefix
-        self._lives = prefix + _TTL_PREFIX
+        self._ttl_prefix = prefix + _TTL_PREFIX
         self._front = prefix + _PLACES
         self._end = after_prefix(self._front)
         self.are_loaded = False
@@ -158,9 +158,9 @@ class TtlTable:
 
         The key gets no TTL if it had none or was absent.
         """
-        life = self._entry(rows, key)
-        if life is not None and life.version == before:
-            self._put(rows, key, life._replace(version=version))
+        entry = self._entry(rows, key)
+        if entry is not None and entry.version == before:
+            self._put(rows, key, entry._replace(version=version))
 
     def renew(self, rows: Rows, key: bytes, version: int) -> bool:
         """Restart a key's TTL from now, without changing its version.
@@ -174,10 +174,10 @@ class TtlTable:
         """
         if not version:
             return self.give(rows, key, 0, None)
-        life = self._entry(rows, key)
-        if life is None or life.version != version or self.version(rows, key) != version:
+        entry = self._entry(rows, key)
+        if entry is None or entry.version != version or self.version(rows, key) != version:
             return False
-        self._put(rows, key, life._replace(due=self.time + life.ttl))
+        self._put(rows, key, entry._replace(due=self.time + entry.ttl))
         return True
 
     def give(self, rows: Rows, key: bytes, version: int, ttl: int | None) -> bool:
@@ -195,26 +195,26 @@ class TtlTable:
         Returns:
             False if the key is absent or was overwritten.
         """
-        life = self._entry(rows, key)
-        if life is None or life.version != version:
+        entry = self._entry(rows, key)
+        if entry is None or entry.version != version:
             found = self.version(rows, key)
             if not found or version not in (0, found):
                 return False
             version = found
         if ttl is None:
-            if life is not None and life.version == version:
-                self._put(rows, key, life._replace(due=self.time + life.ttl))
+            if entry is not None and entry.version == version:
+                self._put(rows, key, entry._replace(due=self.time + entry.ttl))
         elif ttl:
             self.begin(rows, key, version, ttl)
-        elif life is not None:
-            rows.delete(self._place(life.filed, key))
-            rows.delete(self._lives + key)
+        elif entry is not None:
+            rows.delete(self._place(entry.filed, key))
+            rows.delete(self._ttl_prefix + key)
         return True
 
     def of(self, rows: Reader, key: bytes, version: int) -> TtlEntry | None:
         """Return the TTL entry for this version of a key, or None if it has no TTL."""
-        life = self._entry(rows, key)
-        return None if life is None or life.version != version else life
+        entry = self._entry(rows, key)
+        return None if entry is None or entry.version != version else entry
 
     # Expiry
 
@@ -237,9 +237,9 @@ class TtlTable:
         """
         ended = 0
         for key in named:
-            life = self._entry(rows, key)
-            if life is not None and life.due <= self.time:
-                ended += self._look(rows, key, life, is_locked, delete)[0]
+            entry = self._entry(rows, key)
+            if entry is not None and entry.due <= self.time:
+                ended += self._look(rows, key, entry, is_locked, delete)[0]
         if self.first > self.time or not most:
             return ended
         due: list[tuple[int, bytes]] = []
@@ -256,11 +256,11 @@ class TtlTable:
             if size >= GARBAGE_BYTES_MAX:
                 self.first, self._front = filed, self._place(filed, key)
                 break
-            life = self._entry(rows, key)
-            if life is None or life.filed != filed:  # impossible by K3, but harmless
+            entry = self._entry(rows, key)
+            if entry is None or entry.filed != filed:  # impossible by K3, but harmless
                 rows.delete(self._place(filed, key))
                 continue
-            gone, read = self._look(rows, key, life, is_locked, delete)
+            gone, read = self._look(rows, key, entry, is_locked, delete)
             ended, size = ended + gone, size + read
         return ended
 
@@ -268,27 +268,27 @@ class TtlTable:
         self,
         rows: Rows,
         key: bytes,
-        life: TtlEntry,
+        entry: TtlEntry,
         is_locked: Callable[[bytes], bool],
         delete: Callable[[bytes, int], None],
     ) -> tuple[bool, int]:
         """Expire or reschedule one key. Return whether it was deleted, and the bytes read."""
         row = rows.get(self._data + key)
         ended, again = False, 0
-        if row is not None and row_version(self._data + key, row) == life.version:
-            if life.due > self.time:
-                again = life.due
+        if row is not None and row_version(self._data + key, row) == entry.version:
+            if entry.due > self.time:
+                again = entry.due
             elif is_locked(key):
                 again = self.time + LOCKED_MS
             else:
-                delete(key, life.version)
+                delete(key, entry.version)
                 ended = True
-        rows.delete(self._place(life.filed, key))
+        rows.delete(self._place(entry.filed, key))
         if again:
             self._file(rows, again, key)
-            self._put(rows, key, life._replace(filed=again))
+            self._put(rows, key, entry._replace(filed=again))
         else:
-            rows.delete(self._lives + key)
+            rows.delete(self._ttl_prefix + key)
             self.claims.pop(key, None)  # saves a lookup when the locks are listed
         return ended, 0 if row is None else len(row)
 
@@ -315,20 +315,20 @@ class TtlTable:
             raise RowDamaged(place, b"")
         return _FILED.unpack_from(place, at)[0], place[at + _FILED.size :]
 
-    def _put(self, rows: Rows, key: bytes, life: TtlEntry) -> None:
+    def _put(self, rows: Rows, key: bytes, entry: TtlEntry) -> None:
         if CLAIM in key:
             self.claims[key] = None
             self.claims.move_to_end(key)
             if len(self.claims) > CLAIMS_MAX:
                 self.claims.popitem(last=False)
-        rows.put(self._lives + key, _TTL_ROW.pack(_FORMAT, *life))
+        rows.put(self._ttl_prefix + key, _TTL_ROW.pack(_FORMAT, *entry))
 
     def _entry(self, rows: Reader, key: bytes) -> TtlEntry | None:
-        row = rows.get(self._lives + key)
+        row = rows.get(self._ttl_prefix + key)
         if row is None:
             return None
         if len(row) != _TTL_ROW.size or row[0] != _FORMAT:
-            raise RowDamaged(self._lives + key, row)
+            raise RowDamaged(self._ttl_prefix + key, row)
         return TtlEntry(*_TTL_ROW.unpack(row)[1:])
 
     def version(self, rows: Reader, key: bytes) -> int:

@@ -32,19 +32,19 @@ class SingleFlight(Generic[K, V]):
             if answer is not None:
                 return answer[0]
         others = self._others[key] = []
-        told: tuple[V] | Exception | None = None
+        outcome: tuple[V] | Exception | None = None
         try:
-            told = (await make(),)
+            outcome = (await make(),)
         except Exception as error:
-            told = error
+            outcome = error
             raise
         finally:
             del self._others[key]
             for other in others:
                 if other.done():
                     continue  # that caller was canceled
-                if isinstance(told, Exception):
-                    other.set_exception(told)
+                if isinstance(outcome, Exception):
+                    other.set_exception(outcome)
                 else:
-                    other.set_result(told)
-        return told[0]
+                    other.set_result(outcome)
+        return outcome[0]

@@ -100,7 +100,7 @@ class Comparison:
     held: Mapping[str, Mapping[int, bytes]] = field(default_factory=dict)  # node -> shard -> digest
     skipped: Mapping[str, str] = field(default_factory=dict)  # node -> why it was not compared
     tickets: Mapping[str, int] = field(default_factory=dict)
-    trouble: str = ""  # why nothing was compared; "" if the comparison ran
+    failure: str = ""  # why nothing was compared; "" if the comparison ran
 
     @property
     def verdict(self) -> Verdict:
@@ -123,16 +123,16 @@ def compare_digests(voters: Collection[str], held: Mapping[str, Mapping[int, byt
     undecided: list[int] = []
     right: dict[int, bytes] = {}
     for shard in sorted({shard for digests in held.values() for shard in digests}):
-        camps: dict[bytes, list[str]] = {}
+        by_digest: dict[bytes, list[str]] = {}
         for node, digests in held.items():
-            camps.setdefault(digests.get(shard, b""), []).append(node)
-        if len(camps) == 1:
+            by_digest.setdefault(digests.get(shard, b""), []).append(node)
+        if len(by_digest) == 1:
             continue
-        for digest, camp in camps.items():
-            if 2 * sum(node in voters for node in camp) > len(voters):
+        for digest, holders in by_digest.items():
+            if 2 * sum(node in voters for node in holders) > len(voters):
                 right[shard] = digest
                 for node in held:
-                    if node not in camp:
+                    if node not in holders:
                         differs.setdefault(node, []).append(shard)
                 break
         else:
@@ -177,13 +177,13 @@ class Verifier:
         skipped = {node: one for node, one in zip(nodes, begun, strict=True) if type(one) is str}
         if group.leader not in tickets:
             why = skipped.get(group.leader, "no longer a member")
-            return Comparison(group=group, skipped=skipped, trouble=f"leader {group.leader}: {why}")
+            return Comparison(group=group, skipped=skipped, failure=f"leader {group.leader}: {why}")
         try:
             mark = Mark(group.gid, group.uuid)
             marked = await self._ask(group.leader, MARK, mark, Marked)
             held = await self._digests(group, tickets, skipped, marked, deadline)
         except (RpcError, BadAdmin, _RetryComparison) as error:
-            return Comparison(group=group, skipped=skipped, trouble=str(error))
+            return Comparison(group=group, skipped=skipped, failure=str(error))
         return Comparison(
             group=group, index=marked.index, held=held, skipped=skipped, tickets=tickets
         )
@@ -234,26 +234,26 @@ class Verifier:
                 *(self._query_progress(node, at) for node, at in left.items())
             )
             now = loop.time()
-            for node, told in zip(list(left), answers, strict=True):
-                silent[node] = silent[node] + 1 if told is None else 0
-                if told is None:
+            for node, reply in zip(list(left), answers, strict=True):
+                silent[node] = silent[node] + 1 if reply is None else 0
+                if reply is None:
                     if silent[node] < SILENT_MAX:
                         continue  # A single reply may have been lost.
                     skipped[node] = "the node stopped responding"
-                elif isinstance(told, str):
-                    skipped[node] = told
-                elif told.state == WAITING:
+                elif isinstance(reply, str):
+                    skipped[node] = reply
+                elif reply.state == WAITING:
                     if now < late:
                         continue
                     skipped[node] = "the replica is lagging"
-                elif (told.index, told.term) != (marked.index, marked.term):
+                elif (reply.index, reply.term) != (marked.index, marked.term):
                     raise _RetryComparison("another comparison interfered; try again")
-                elif told.state == DONE:
-                    held[node] = {one.shard: one.digest for one in told.digests}
+                elif reply.state == DONE:
+                    held[node] = {one.shard: one.digest for one in reply.digests}
                 elif now < deadline:
                     continue
                 else:
-                    skipped[node] = f"timed out after reading {told.bytes_read} bytes"
+                    skipped[node] = f"timed out after reading {reply.bytes_read} bytes"
                 del left[node]
                 if node == group.leader and node in skipped:
                     raise _RetryComparison(f"leader {node}: {skipped[node]}")

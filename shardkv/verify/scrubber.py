@@ -162,8 +162,8 @@ class Scrubber:
         if membership.outgoing or membership.learners:
             return  # Skip the group while its membership is changing.
         found = await self._compare(gid, replica, shards)
-        if found.trouble:
-            log.debug("group %d: replicas were not compared: %s", gid, found.trouble)
+        if found.failure:
+            log.debug("group %d: replicas were not compared: %s", gid, found.failure)
             return
         self.compared += 1
         verdict = found.verdict
@@ -174,7 +174,7 @@ class Scrubber:
         again = await self._compare(gid, replica, shards)
         before = {one.node for one in verdict.odd}
         odd = [one for one in again.verdict.odd if one.node in before]
-        if again.trouble or not (odd or again.verdict.undecided):
+        if again.failure or not (odd or again.verdict.undecided):
             return
         self._tell(gid, shard, again, odd)
         if len(odd) == 1 and not again.skipped and self._heal:

@@ -256,7 +256,7 @@ class DiskFaults:
             case "data row unreadable":
                 rows = sorted(drive.durable(DATA))
                 if rows:
-                    drive.spoil(DATA, rng.choice(rows))
+                    drive.corrupt_row(DATA, rng.choice(rows))
                 return bool(rows)
             case "data progress flipped":
                 rows = [key for key in sorted(drive.durable(DATA)) if key[:1] == PROGRESS]

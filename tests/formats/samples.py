@@ -207,11 +207,11 @@ MESSAGES: tuple[AnyMessage | SnapshotChunk | ChunkReply, ...] = (
     AppendReply(R1, R2, Term(5), match=Index(10)),
     AppendReply(R1, R2, Term(5), rejected=Index(9), hint=LAST),
     Heartbeat(R1, R2, Term(5), Index(9), 17, asks=True),
-    HeartbeatReply(R1, R2, Term(5), 17, Index(9), asked=True),
+    HeartbeatReply(R1, R2, Term(5), 17, Index(9), was_requested=True),
     InstallSnapshot(R1, R2, Term(5), META),
     TimeoutNow(R1, R2, Term(5)),
     ReadRequest(R1, R2, Term(5), b"context"),
-    Heartbeat(R1, R2, Term(5), Index(9), 17, told=b"question", told_at=Index(8)),
+    Heartbeat(R1, R2, Term(5), Index(9), 17, read_context=b"question", read_index=Index(8)),
     ReadReply(R1, R2, Term(5), b"context", Index(9)),
     SnapshotChunk(R1, R2, Term(5), 77, 3, META, b"rows", True),
     ChunkReply(R1, R2, 77, 4),
@@ -306,8 +306,8 @@ STORE: tuple[store.Command, ...] = (
     store.Chunk(ShardId(3), ConfigNumber(3), 12, b"a", b"q", ((b"p", b"part"),), 3),
     store.At(((ShardId(3), 7_000), (ShardId(1), 0)), 0, b"command"),
     store.Expire(ShardId(3), 37_000, 1_700_000_000_000, 256, (b"key",)),
-    store.Prolong(ShardId(3), ((b"key", 4),)),
-    store.Prolong(
+    store.RenewTtls(ShardId(3), ((b"key", 4),)),
+    store.RenewTtls(
         ShardId(3), ((b"key", 4), (b"k", 5), (b"l", 6)), (30_000, 0, None), SessionId(7), 2, 1
     ),
 )  # type: ignore[arg-type]
@@ -339,7 +339,7 @@ FINE: tuple[store.Command, ...] = (
         (),
         (store.BatchWrite(store.Op.APPEND, b"key", b"value", None, store.KEEP_MS),),
     ),
-    store.Prolong(ShardId(3), ((b"key", Version(4)),), (999,), SessionId(7), 2, 1),
+    store.RenewTtls(ShardId(3), ((b"key", Version(4)),), (999,), SessionId(7), 2, 1),
     store.Chunk(ShardId(3), ConfigNumber(3), CopyId(12), b"a", b"q", ((b"p", b"part"),), 4),
 )
 """Commands of format 4."""
@@ -369,9 +369,9 @@ def samples() -> dict[str, Sample]:
     found: dict[str, Sample] = {}
     frames = FrameCodec(CLUSTER, NodeId("n1"), "127.0.0.1:7401")
     for number, message in enumerate(MESSAGES, 1):
-        parcel = Envelope(G1, UUID, message)
+        envelope = Envelope(G1, UUID, message)
         found[f"wire: frame {number} {type(message).__name__}"] = (
-            frames.pack([parcel]), lambda raw: frames.unpack(raw).parcels, [parcel],
+            frames.pack([envelope]), lambda raw: frames.unpack(raw).envelopes, [envelope],
         )  # fmt: skip
     put = encode(STORE[0])
     asked = [kv.Get(b"key"), put]
@@ -438,7 +438,9 @@ def samples() -> dict[str, Sample]:
         [b"a", b"b"],
     )
     for number, command in enumerate((*STORE, *FINE, OWNED, *HINTED, *RANGES, *LARGE), 1):
-        name = f"log: store's command {number} {type(command).__name__}"
+        # The golden file is never edited, so it keeps the name that the class had when it was made.
+        kind = "Prolong" if isinstance(command, store.RenewTtls) else type(command).__name__
+        name = f"log: store's command {number} {kind}"
         found[name] = (encode(command), decode, command)
     step = StepResult(256, b"cart/\0\0\0seven")
     found["disk: result of a range delete step"] = (
@@ -476,7 +478,7 @@ def _key_history() -> bytes:
     history, written = KeyHistory(b"s"), MemoryRows()
     history.track(written, [b"cart/"], 3)
     history.sign(written, b"cart/7", 7, STAMP)
-    history.bury(written, b"cart/8", 9, STAMP)
+    history.record_delete(written, b"cart/8", 9, STAMP)
     return msgpack.packb(dict(written.range(b"", b"t")))
 
 

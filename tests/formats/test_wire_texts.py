@@ -174,7 +174,7 @@ def test_a_line_about_a_group_starts_with_its_name(problem: str, gid: int, name:
     view = {
         "no leader": cluster(n1, n2, n3, group(gid, leader="")),
         "too few replicas": cluster(n1, n2, n3, group(gid, nodes="n1 n2")),
-        "below its factor": cluster(n1, n2, n3, group(gid, wished=5)),
+        "below its factor": cluster(n1, n2, n3, group(gid, replication_factor=5)),
         "one zone": cluster(*in_zones("a", "a", "b", "c"), group(gid)),
         "no spare": cluster(n1, n2, dead3, group(gid, heard=("n2",))),
         "no quorum": cluster(n1, dead2, dead3, group(gid, heard=())),

@@ -86,7 +86,7 @@ async def judged(
 ) -> AsyncIterator[tuple[GrpcTransport, ...]]:
     """A port, and who dials it with these credentials."""
     port = GrpcTransport(
-        CLUSTER, "n1", address=LOOPBACK, tls=secured[0], judge=judge, close_grace_seconds=0.2,
+        CLUSTER, "n1", address=LOOPBACK, tls=secured[0], authorizer=judge, close_grace_seconds=0.2,
         credential=lambda _: b"the port's own",
     )  # fmt: skip
     port.serve("write", echo)

@@ -238,7 +238,7 @@ def test_a_port_that_closes_hangs_up_on_who_has_shown_no_key(go: Run) -> None:
         port = DirectPort(None)
         await port.open(HOST)
         reader, writer = await asyncio.open_connection(HOST, port.number)
-        await until(lambda: port._strangers)
+        await until(lambda: port._unauthenticated)
 
         await port.close()
 

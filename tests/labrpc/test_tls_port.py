@@ -29,9 +29,9 @@ def runner(request: pytest.FixtureRequest) -> asyncio.Runner:
     return asyncio.Runner(loop_factory=request.param)
 
 
-async def listening(directory: Path, strangers_max: int) -> tuple[TlsPort, int, ssl.SSLContext]:
+async def listening(directory: Path, handshakes_max: int) -> tuple[TlsPort, int, ssl.SSLContext]:
     files = Authority(directory).sign("node", ["localhost", "IP:127.0.0.1"])
-    port = TlsPort(Echo, files.server_context(ask=False), strangers_max=strangers_max)
+    port = TlsPort(Echo, files.server_context(ask=False), handshakes_max=handshakes_max)
     await port.open("127.0.0.1", 0)
     return port, port._sockets[0].getsockname()[1], files.context()
 
@@ -62,11 +62,11 @@ def test_silent_strangers_are_bounded_and_keep_nobody_out(
                     *(asyncio.wait_for(asyncio.shield(_end(r)), 0.1) for r, _ in silent),
                     return_exceptions=True,
                 )
-        assert port.strangers <= 4
+        assert port.handshakes <= 4
         for _, writer in silent:
             writer.close()
         async with asyncio.timeout(5):
-            while port.strangers:  # noqa: ASYNC110 - nothing announces it
+            while port.handshakes:  # noqa: ASYNC110 - nothing announces it
                 await asyncio.sleep(0.01)
         assert await says(number, context, b"again") == b"again"
         port.close()
@@ -96,7 +96,7 @@ def test_a_stranger_that_is_too_slow_is_hung_up_on(
                 await _end(reader)
             writer.close()
         async with asyncio.timeout(5):
-            while port.strangers:  # noqa: ASYNC110 - nothing announces it
+            while port.handshakes:  # noqa: ASYNC110 - nothing announces it
                 await asyncio.sleep(0.01)
         port.close()
 

@@ -44,7 +44,7 @@ def test_a_full_disk_ends_the_node_and_nothing_else(tmp_path: Path, which: str) 
             full = Stopwatch()
             await asyncio.to_thread(cluster.wait_ended, victim)
             assert full.seconds() < 3, "at the first write that fails"
-            how, _ = cluster.obituary(victim)
+            how, _ = cluster.exit_report(victim)
             assert how == "exited with status 4"
             assert "storage failed" in cluster.complaints()
             assert "storage failed" in (node.data / "node.log").read_text()
@@ -89,7 +89,7 @@ def test_an_error_of_the_disk_ends_the_node_at_once(tmp_path: Path, call: str) -
             victim = await pick(cluster, eyes, "follower")
             cluster.kill(victim)
             node = cluster.nodes[victim]
-            cluster.obituary(victim)
+            cluster.exit_report(victim)
             # The log's own file is only known once it is open; what else is synced fails as well.
             strace = ["strace", "-f", "--seccomp-bpf", "-qq", "-o", str(tmp_path / "strace.out")]
             where = [word for path in wal_names(node.data / "log") for word in ("-P", path)]
@@ -189,7 +189,7 @@ def end_all(cluster: Cluster) -> None:
         except AssertionError:
             cluster.kill(name)
             continue
-        how, _ = cluster.obituary(name)
+        how, _ = cluster.exit_report(name)
         assert how == "exited with status 4", f"{name} {how}: a failed sync ends it"
         by_itself += 1
     assert by_itself >= 2, "nothing is done without a majority that writes"

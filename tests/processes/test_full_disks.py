@@ -73,7 +73,7 @@ def test_a_leaders_disk_fills_up_to_the_last_byte(tmp_path: Path) -> None:
 
             disk.fill_up()
             await asyncio.to_thread(cluster.wait_ended, victim, 30)
-            assert cluster.obituary(victim)[0] == "exited with status 4"
+            assert cluster.exit_report(victim)[0] == "exited with status 4"
             assert "storage failed" in cluster.complaints()
             await load.some(300)
 

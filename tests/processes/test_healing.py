@@ -197,7 +197,7 @@ def test_a_node_with_a_full_disk_leads_nothing(tmp_path: Path) -> None:
             await load.some(50)
             full = await eyes.leader(1)
             await asyncio.to_thread(cluster.kill, full)
-            cluster.obituary(full)
+            cluster.exit_report(full)
             node = cluster.nodes[full]
             disk.fill(percent_left=30.0)
             node.process = cluster.start_node(node.data, "--free-percent-min", "50")

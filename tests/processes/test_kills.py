@@ -175,7 +175,7 @@ def test_up_stops_in_order_by_either_signal_and_a_node_by_sigterm_hands_over(
             await load.some(100)
             gap = load.longest_gap(asked, time.monotonic())
             cluster.wait_ended(leader, 6)
-            assert cluster.obituary(leader)[0] == "exited with status 0"
+            assert cluster.exit_report(leader)[0] == "exited with status 0"
             cluster.restart(leader)
             await eyes.whole()
             await load.finish()

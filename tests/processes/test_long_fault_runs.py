@@ -219,7 +219,7 @@ def test_10_damaged_files_are_refused_while_the_others_serve(tmp_path: Path) -> 
             data = cluster.nodes[victim].data
             cluster.kill(victim)
             if cluster.nodes[victim].process is None:
-                await asyncio.to_thread(cluster.obituary, victim)
+                await asyncio.to_thread(cluster.exit_report, victim)
             kept = data.with_name("kept")
             shutil.copytree(data, kept)
             path = rng.choice(sorted(p for p in damageable(data) if p.stat().st_size))

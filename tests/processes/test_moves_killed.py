@@ -63,7 +63,7 @@ def test_either_leader_is_killed_at_each_step_of_a_hand_over(tmp_path: Path) -> 
     async def scenario(cluster: Cluster) -> None:
         for name in cluster.nodes:
             await asyncio.to_thread(cluster.kill, name)
-            await asyncio.to_thread(cluster.obituary, name)
+            await asyncio.to_thread(cluster.exit_report, name)
             crashing_node.start(cluster, name, dooms)
         async with cluster.eyes() as eyes:
             await eyes.whole()

@@ -200,7 +200,7 @@ def how_it_ended(cluster: Cluster, name: str) -> int | None:
     process = cluster.nodes[name].process
     if process is not None:
         return process.wait(STOP_SECONDS_MAX)
-    words = cluster.obituary(name)[0].split()
+    words = cluster.exit_report(name)[0].split()
     return int(words[-1]) if words[:2] == ["exited", "with"] else None
 
 

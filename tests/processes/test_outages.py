@@ -132,7 +132,7 @@ def test_a_command_with_a_timeout_waits_for_a_node_that_is_not_there_yet(tmp_pat
     with running(tmp_path, nodes=1, replicas=1) as cluster, closing(Warm(tmp_path)) as shell:
         assert shell.run("put", "a", "1", "--endpoints", cluster.endpoints[0]).status == 0
         cluster.kill("n1")
-        cluster.obituary("n1")  # only now all its threads have ended, and its port is free
+        cluster.exit_report("n1")  # only now all its threads have ended, and its port is free
         host, _, port = cluster.endpoints[0].rpartition(":")
 
         # The node starts only when the command has asked in vain.

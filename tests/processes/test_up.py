@@ -291,7 +291,7 @@ def test_a_node_that_runs_by_hand_takes_part_and_is_left_alone(cluster: Cluster)
     assert cluster.nodes["n2"].pid == by_hand.pid
     assert ask(cluster, "get", "kept") == b"value"
     by_hand.kill()
-    assert cluster.obituary("n2")[0] == "exited"
+    assert cluster.exit_report("n2")[0] == "exited"
     assert cluster.interrupt() == 0
 
 

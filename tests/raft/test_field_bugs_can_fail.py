@@ -196,9 +196,9 @@ def any_answer_confirms_reads(patch: Patch) -> None:
 
 def any_answer_is_the_answer(patch: Patch) -> None:
     def broken(self: ForwardedReads, reply: Any) -> None:
-        for context in self._asked:
+        for context in self._requested_at:
             self._state.reads.append(ReadState(context, reply.index))
-        self._asked = {}
+        self._requested_at = {}
 
     patch.setattr(ForwardedReads, "answered", broken)
 

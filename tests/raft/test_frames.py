@@ -43,15 +43,15 @@ FRAME = CODEC.pack(PARCELS)
 def test_a_frame_says_who_sent_it_and_all_that_was_packed() -> None:
     frame = CODEC.unpack(FRAME)
 
-    assert (frame.node, frame.address, frame.parcels) == ("n1", "here", PARCELS)
+    assert (frame.node, frame.address, frame.envelopes) == ("n1", "here", PARCELS)
 
 
 def test_a_frame_says_whether_its_sender_has_room_when_it_is_packed() -> None:
     codec = FrameCodec(b"c" * 16, NodeId("n2"), "there")
-    assert codec.unpack(codec.pack(PARCELS)).roomy
-    codec.roomy = lambda: False
+    assert codec.unpack(codec.pack(PARCELS)).has_disk_space
+    codec.has_disk_space = lambda: False
 
-    assert not CODEC.unpack(codec.pack([])).roomy
+    assert not CODEC.unpack(codec.pack([])).has_disk_space
 
 
 @pytest.mark.parametrize("at", range(len(FRAME)))

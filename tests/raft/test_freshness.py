@@ -22,7 +22,7 @@ def test_a_replica_that_never_asked_knows_nothing_of_its_age() -> None:
 def test_the_age_counts_from_the_question_and_not_from_the_answer() -> None:
     """However long the answer took: what was told between the two may be missing."""
     freshness = Staleness()
-    freshness.asked(A, 10.0)
+    freshness.record_request(A, 10.0)
 
     freshness.answered(ReadState(A, Index(5)), applied=Index(5))
 
@@ -31,7 +31,7 @@ def test_the_age_counts_from_the_question_and_not_from_the_answer() -> None:
 
 def test_an_answer_counts_once_its_index_is_applied() -> None:
     freshness = Staleness()
-    freshness.asked(A, 10.0)
+    freshness.record_request(A, 10.0)
     freshness.answered(ReadState(A, Index(5)), applied=Index(3))
     freshness.applied(Index(4))
     assert freshness.age(11.0) == inf
@@ -44,7 +44,7 @@ def test_an_answer_counts_once_its_index_is_applied() -> None:
 
 def test_a_refusal_makes_nothing_younger() -> None:
     freshness = Staleness()
-    freshness.asked(A, 10.0)
+    freshness.record_request(A, 10.0)
 
     freshness.answered(ReadState(A, Index(0)), applied=Index(5))
 
@@ -53,8 +53,8 @@ def test_a_refusal_makes_nothing_younger() -> None:
 
 def test_an_older_question_answered_late_makes_nothing_older() -> None:
     freshness = Staleness()
-    freshness.asked(A, 10.0)
-    freshness.asked(B, 12.0)
+    freshness.record_request(A, 10.0)
+    freshness.record_request(B, 12.0)
     freshness.answered(ReadState(B, Index(5)), applied=Index(5))
 
     freshness.answered(ReadState(A, Index(5)), applied=Index(5))
@@ -65,7 +65,7 @@ def test_an_older_question_answered_late_makes_nothing_older() -> None:
 def test_one_patient_question_at_a_time_and_not_too_often() -> None:
     freshness = Staleness()
     assert freshness.is_due(10.0)
-    freshness.asked(A, 10.0, patient=True)
+    freshness.record_request(A, 10.0, piggybacked=True)
     assert not freshness.is_due(10.0 + 2 * REFRESH_SECONDS), "the last one is not answered"
 
     freshness.answered(ReadState(A, Index(5)), applied=Index(5))

@@ -17,7 +17,7 @@ from raft.errors import NotLeader, OutcomeUnknown, RaftError
 from raft.host.envelope import Envelope
 from raft.host.frames import CHECKSUM_BYTES, FORMAT, FrameCodec
 from raft.host.group_commit import HOLD_SECONDS
-from raft.host.host import ANOTHERS_NAME, LARGE_TIMES, REASONS_MAX, CompactionConfig, Host
+from raft.host.host import LARGE_TIMES, REASONS_MAX, SENDER_MISMATCH, CompactionConfig, Host
 from raft.host.replica import APPLY_BEHIND_MAX, Replica
 from raft.types import Member, NodeId, ReplicaId, Role
 from tests.support.hosts import CLUSTER, GID, UUID, Node, World, ledger
@@ -365,17 +365,17 @@ def test_a_node_that_has_room_again_counts_again() -> None:
         host = leader.host
         assert host is not None
 
-        def say(node: Node, *, roomy: bool) -> None:
+        def say(node: Node, *, has_disk_space: bool) -> None:
             codec = FrameCodec(CLUSTER, NodeId(node.name), node.address)
-            codec.roomy = lambda: roomy
+            codec.has_disk_space = lambda: has_disk_space
             host.receive(codec.pack([]))
 
         one, other = [node for node in world.nodes.values() if node is not leader]
-        say(one, roomy=False)
+        say(one, has_disk_space=False)
         assert host.has_room(GID), "a majority has"
-        say(other, roomy=False)
+        say(other, has_disk_space=False)
         assert not host.has_room(GID)
-        say(one, roomy=True)
+        say(one, has_disk_space=True)
         assert host.has_room(GID)
 
     run(main())
@@ -572,13 +572,13 @@ def test_a_node_speaks_for_itself_alone() -> None:
 
         def say(frame_of: Node, replica: Node, speaker: str) -> int:
             """How often it was refused, for having another's name."""
-            before = host.dropped[ANOTHERS_NAME]
+            before = host.dropped[SENDER_MISMATCH]
             codec = FrameCodec(CLUSTER, NodeId(frame_of.name), frame_of.address)
             message = HeartbeatReply(
                 source=replica.replica.id, target=leader.replica.id, term=core.term
             )
             host.receive(codec.pack([Envelope(GID, UUID, message)]), speaker)
-            return host.dropped[ANOTHERS_NAME] - before
+            return host.dropped[SENDER_MISMATCH] - before
 
         assert say(one, one, one.name) == 0
         assert say(other, other, one.name) == 1, "the frame is of another node"

@@ -217,10 +217,10 @@ class Behind:
     def __init__(self, node: ChaosNode) -> None:
         assert node.host is not None
         self._disk: Any = node.host._data_disk
-        self._relief = self._disk.relief = asyncio.get_running_loop().create_future()
+        self._relief = self._disk.backpressure = asyncio.get_running_loop().create_future()
 
     def catch_up(self) -> None:
-        self._disk.relief = None
+        self._disk.backpressure = None
         self._relief.set_result(None)
 
 
@@ -564,7 +564,7 @@ def _frames_of(node: ChaosNode) -> Callable[[], int]:
     """Counts what a node's courier is given from here on."""
     assert node.host is not None
     posted: list[object] = []
-    node.host._courier.post = lambda *parcel: posted.append(parcel)  # type: ignore[method-assign]
+    node.host._sender.post = lambda *envelope: posted.append(envelope)  # type: ignore[method-assign]
     return lambda: len(posted)
 
 
@@ -627,7 +627,7 @@ def test_no_answer_to_a_heartbeat_shows_less_than_was_acknowledged() -> None:
     async def main() -> None:
         world, leader = await three()
         follower = others(world, leader)[0].replica
-        lead, save, post = leader.replica.core, follower._log_store.save, follower._courier.post
+        lead, save, post = leader.replica.core, follower._log_store.save, follower._sender.post
         acknowledged = asked = 0
 
         def saves(
@@ -648,17 +648,17 @@ def test_no_answer_to_a_heartbeat_shows_less_than_was_acknowledged() -> None:
             follower.take(Heartbeat(source, target, lead.term, Index(0), 0), leader.address)
             follower.turn()
 
-        def posts(address: str, parcel: Envelope) -> None:
+        def posts(address: str, envelope: Envelope) -> None:
             nonlocal acknowledged
-            match parcel.content:
+            match envelope.content:
                 case AppendReply(match=match_):
                     acknowledged = max(acknowledged, match_)
                 case HeartbeatReply(last=last):
                     assert last >= acknowledged
-            post(address, parcel)
+            post(address, envelope)
 
         follower._log_store.save = saves  # type: ignore[assignment]
-        follower._courier.post = posts  # type: ignore[method-assign]
+        follower._sender.post = posts  # type: ignore[method-assign]
         await fill(world, leader, 10)
         await world.until(lambda: follower.applied == leader.replica.applied)
 

@@ -65,8 +65,8 @@ def shape(replica: QuiescentRaft) -> dict[str, Any]:
 def test_an_answer_at_rest_is_the_answer_of_the_long_way(asks: bool) -> None:
     short, long = follower(), follower()
     if asks:
-        short.read_index(b"q", patient=True)
-        long.read_index(b"q", patient=True)
+        short.read_index(b"q", piggybacked=True)
+        long.read_index(b"q", piggybacked=True)
 
     answer = short.answer(BEAT, LATER)
     long.step(BEAT, LATER)
@@ -109,7 +109,7 @@ KNOWN = pytest.mark.parametrize(
         pytest.param(lambda _: BEAT._replace(term=Term(0)), id="an older term"),
         pytest.param(lambda _: BEAT._replace(source=N3), id="not of the leader that is known"),
         pytest.param(lambda _: BEAT._replace(target=N3), id="for another replica"),
-        pytest.param(lambda _: BEAT._replace(told=b"q"), id="a question is answered"),
+        pytest.param(lambda _: BEAT._replace(read_context=b"q"), id="a question is answered"),
         pytest.param(lambda replica: replica.timeout(LATER + 9) or BEAT, id="a pre-candidate"),
         pytest.param(lambda _: BEAT._replace(commit=Index(3)), id="something more is committed"),
         pytest.param(wait_for_a_read, id="a question waits"),

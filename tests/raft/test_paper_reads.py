@@ -277,7 +277,7 @@ def test_a_follower_asks_again_when_the_leader_lives_and_does_not_answer() -> No
     assert [again in messages for messages in (first, second, third)] == [False, True, False]
 
 
-def ask_patiently(replica: Raft, token: int, question: bytes = b"q") -> None:
+def piggyback_read(replica: Raft, token: int, question: bytes = b"q") -> None:
     """Follower 2 of a leader asks, with its answer to a heartbeat."""
     replica.step(HeartbeatReply(N2, N1, T1, token, Index(1), question=question), NOW + 10)
 
@@ -292,46 +292,46 @@ def next_beats(replica: Raft) -> tuple[Heartbeat, Heartbeat]:
 def test_a_patient_question_is_answered_by_heartbeats_that_are_due_anyway() -> None:
     """`raft/host/staleness.py`: it costs no message, and is confirmed like any other."""
     replica = leader(1)
-    ask_patiently(replica, 0)
+    piggyback_read(replica, 0)
     assert beats(effects(replica)) == [], "it starts no round"
 
     (beat, _) = next_beats(replica)
-    assert (beat.asks, beat.told) == (False, b""), "nobody has answered a later heartbeat"
+    assert (beat.asks, beat.read_context) == (False, b""), "nobody has answered a later heartbeat"
     replica.step(beat_reply(3, replica, beat.token, 1), NOW + 10)
     to_second, to_third = next_beats(replica)
 
-    assert (to_second.told, to_second.told_at) == (b"q", Index(1))
-    assert to_third.told == b"", "who did not ask is told nothing"
+    assert (to_second.read_context, to_second.read_index) == (b"q", Index(1))
+    assert to_third.read_context == b"", "who did not ask is told nothing"
 
 
 def test_an_answer_to_an_earlier_heartbeat_confirms_no_patient_question() -> None:
     """It may have been sent before the question: another leader may have come in between."""
     replica = leader(1)
     (earlier, _) = next_beats(replica)
-    ask_patiently(replica, 0)
+    piggyback_read(replica, 0)
     next_beats(replica)
 
     replica.step(beat_reply(3, replica, earlier.token, 1), NOW + 10)
 
-    assert next_beats(replica)[0].told == b""
+    assert next_beats(replica)[0].read_context == b""
 
 
 def test_each_patient_question_is_confirmed_by_a_round_of_its_own() -> None:
     """What was committed before it came in is older than that round."""
     replica = leader(1)
-    ask_patiently(replica, 0)
+    piggyback_read(replica, 0)
     (beat, _) = next_beats(replica)
     replica.step(beat_reply(3, replica, beat.token, 1), NOW + 10)
     (beat, _) = next_beats(replica)
-    assert beat.told == b"q"
+    assert beat.read_context == b"q"
 
     replica.propose(b"x")
     effects(replica)
     replica.step(ack(3, replica, 2), NOW + 10)
     effects(replica)
-    ask_patiently(replica, beat.token, b"p")
+    piggyback_read(replica, beat.token, b"p")
     (beat, _) = next_beats(replica)
-    assert beat.told == b""
+    assert beat.read_context == b""
     replica.step(beat_reply(3, replica, beat.token, 2), NOW + 10)
 
     assert next_beats(replica)[0][-2:] == (b"p", Index(2))
@@ -341,7 +341,7 @@ def test_a_patient_question_waits_for_nothing_that_is_not_committed() -> None:
     replica = leader(1)
     replica.propose(b"x")
     effects(replica)
-    ask_patiently(replica, 0)
+    piggyback_read(replica, 0)
     (beat, _) = next_beats(replica)
     replica.step(beat_reply(3, replica, beat.token, 1), NOW + 10)
 
@@ -351,30 +351,30 @@ def test_a_patient_question_waits_for_nothing_that_is_not_committed() -> None:
 def test_a_patient_question_waits_for_an_entry_of_the_term() -> None:
     """As every read (dissertation, section 6.4, step 1)."""
     replica = leader(1, settled=False)
-    ask_patiently(replica, 0)
+    piggyback_read(replica, 0)
     (beat, _) = next_beats(replica)
     replica.step(beat_reply(3, replica, beat.token, 0), NOW + 10)
-    assert next_beats(replica)[0].told == b"", "what is committed is not known yet"
+    assert next_beats(replica)[0].read_context == b"", "what is committed is not known yet"
 
     for follower in (2, 3):
         replica.step(ack(follower, replica, 1), NOW + 10)
     (beat, _) = next_beats(replica)
     replica.step(beat_reply(3, replica, beat.token, 1), NOW + 10)
 
-    assert (next_beats(replica)[0].told, replica.commit) == (b"q", 1)
+    assert (next_beats(replica)[0].read_context, replica.commit) == (b"q", 1)
 
 
 def test_a_patient_question_is_asked_until_it_is_answered() -> None:
     replica = core(2, "1")
     replica.step(Heartbeat(N1, N2, T1, Index(1)), NOW)
     effects(replica)
-    replica.read_index(b"q", patient=True)
+    replica.read_index(b"q", piggybacked=True)
 
     asked = []
     for token in (1, 2):
         replica.step(Heartbeat(N1, N2, T1, Index(1), token), NOW)
         asked += effects(replica).messages
-    replica.step(Heartbeat(N1, N2, T1, Index(1), 3, told=b"q", told_at=Index(1)), NOW)
+    replica.step(Heartbeat(N1, N2, T1, Index(1), 3, read_context=b"q", read_index=Index(1)), NOW)
     done = effects(replica)
 
     assert asked == [HeartbeatReply(N2, N1, T1, t, Index(1), question=b"q") for t in (1, 2)]
@@ -387,9 +387,9 @@ def test_the_answer_to_another_question_answers_nothing() -> None:
     replica = core(2, "1")
     replica.step(Heartbeat(N1, N2, T1, Index(1)), NOW)
     effects(replica)
-    replica.read_index(b"q", patient=True)
+    replica.read_index(b"q", piggybacked=True)
 
-    replica.step(Heartbeat(N1, N2, T1, Index(1), 3, told=b"p", told_at=Index(1)), NOW)
+    replica.step(Heartbeat(N1, N2, T1, Index(1), 3, read_context=b"p", read_index=Index(1)), NOW)
 
     assert reads(replica) == ()
 
@@ -398,12 +398,12 @@ def test_a_newer_patient_question_takes_the_place_of_an_older_one() -> None:
     replica = core(2, "1")
     replica.step(Heartbeat(N1, N2, T1, Index(1)), NOW)
     effects(replica)
-    replica.read_index(b"p", patient=True)
+    replica.read_index(b"p", piggybacked=True)
 
-    replica.read_index(b"q", patient=True)
+    replica.read_index(b"q", piggybacked=True)
 
     assert reads(replica) == (ReadState(b"p", Index(0)),)
-    replica.step(Heartbeat(N1, N2, T1, Index(1), 3, told=b"q", told_at=Index(1)), NOW)
+    replica.step(Heartbeat(N1, N2, T1, Index(1), 3, read_context=b"q", read_index=Index(1)), NOW)
     assert reads(replica) == (ReadState(b"q", Index(1)),)
 
 
@@ -411,7 +411,7 @@ def test_a_patient_question_ends_with_its_leader() -> None:
     replica = core(2, "1")
     replica.step(Heartbeat(N1, N2, T1, Index(1)), NOW)
     effects(replica)
-    replica.read_index(b"q", patient=True)
+    replica.read_index(b"q", piggybacked=True)
 
     replica.step(Heartbeat(N3, N2, T2), NOW)
     done = effects(replica)
@@ -423,7 +423,7 @@ def test_a_patient_question_ends_with_its_leader() -> None:
 def test_a_patient_question_without_a_leader_is_refused() -> None:
     replica = core(2, "1")
 
-    replica.read_index(b"q", patient=True)
+    replica.read_index(b"q", piggybacked=True)
 
     assert reads(replica) == (ReadState(b"q", Index(0)),)
 

@@ -123,8 +123,8 @@ def count_a_vote_twice(patch: pytest.MonkeyPatch) -> None:
         self.votes[reply.source] = reply.granted
         grants = getattr(self, "grants", 0) + reply.granted
         self.grants = grants  # type: ignore[attr-defined]
-        won = 2 * grants > len(state.electorate.voters)
-        return VoteResult.WON if won else state.electorate.tally(self.votes)
+        won = 2 * grants > len(state.voter_config.voters)
+        return VoteResult.WON if won else state.voter_config.tally(self.votes)
 
     patch.setattr(Candidacy, "count", broken)
 
@@ -169,7 +169,7 @@ def keep_a_raised_term_in_memory(patch: pytest.MonkeyPatch) -> None:
 def commit_by_counting(patch: pytest.MonkeyPatch) -> None:
     def broken(self: Replication) -> bool:
         state = self._state
-        agreed = Index(state.electorate.committed(self.match))
+        agreed = Index(state.voter_config.committed(self.match))
         if agreed <= state.commit:
             return False
         state.commit_to(agreed)
@@ -409,9 +409,9 @@ def promise_beside_the_sync(patch: pytest.MonkeyPatch) -> None:
         self: LogStore, group: Any, rows: Any, hard_state: HardState | None, *args: Any, **kw: Any
     ) -> "asyncio.Future[None]":
         done = sync(self, group, rows, hard_state, *args, **kw)
-        self._keeper.synced(self._number)
+        self._promise_writer.synced(self._number)
         if hard_state is not None:
-            group.ticket = self._keeper.record_vote(
+            group.ticket = self._promise_writer.record_vote(
                 group.record.gid, group.record.replica, hard_state
             )
         return done

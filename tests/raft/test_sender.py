@@ -21,7 +21,7 @@ from raft.types import (
 
 N1, N2, T1 = ReplicaId(1), ReplicaId(2), Term(1)
 BEAT = Heartbeat(N1, N2, T1)
-HURRIED = HeartbeatReply(N1, N2, T1, token=3, asked=True)
+HURRIED = HeartbeatReply(N1, N2, T1, token=3, was_requested=True)
 UNHURRIED = HeartbeatReply(N1, N2, T1, token=3)
 
 
@@ -31,13 +31,13 @@ class Wire:
     def __init__(self) -> None:
         self.codec = FrameCodec(b"c" * 16, NodeId("n1"), "here")
         self.frames: list[tuple[str, bool, list[AnyMessage]]] = []
-        self.courier = FrameSender(self._dial, self.codec, hold_seconds=0.1)
+        self.sender = FrameSender(self._dial, self.codec, hold_seconds=0.1)
 
     def _dial(self, address: str, bulk: bool) -> "_Channel":
         return _Channel(self, address, bulk)
 
     def post(self, message: AnyMessage, *, gid: int = 1, to: str = "there") -> None:
-        self.courier.post(to, Envelope(GroupId(gid), GroupUuid(b"u" * 16), message))
+        self.sender.post(to, Envelope(GroupId(gid), GroupUuid(b"u" * 16), message))
 
     @property
     def said(self) -> list[tuple[str, list[AnyMessage]]]:
@@ -49,7 +49,7 @@ class _Channel:
         self._wire, self._to, self._bulk = wire, to, bulk
 
     def send(self, frame: bytes) -> bool:
-        contents = [parcel.content for parcel in self._wire.codec.unpack(frame).parcels]
+        contents = [envelope.content for envelope in self._wire.codec.unpack(frame).envelopes]
         self._wire.frames.append((self._to, self._bulk, contents))  # type: ignore[arg-type]
         return True
 
@@ -69,7 +69,7 @@ def test_one_frame_a_peer_with_all_groups_and_entries_last() -> None:
         wire.post(BEAT, gid=2)
         wire.post(BEAT, gid=3, to="elsewhere")
 
-        wire.courier.flush()
+        wire.sender.flush()
 
         assert sorted(wire.said) == [("elsewhere", [BEAT]), ("there", [BEAT, append(10)])]
 
@@ -83,7 +83,7 @@ def test_a_frame_is_closed_at_its_bound_but_takes_any_one_message() -> None:
         for message in (big, big, bigger, BEAT):
             wire.post(message)
 
-        wire.courier.flush()
+        wire.sender.flush()
 
         assert [messages for _, messages in wire.said] == [[BEAT, big], [big], [bigger]]
 
@@ -95,7 +95,7 @@ def test_an_answer_that_a_read_waits_for_leaves_at_once() -> None:
         wire = Wire()
         wire.post(HURRIED)
 
-        wire.courier.flush()
+        wire.sender.flush()
 
         assert wire.said == [("there", [HURRIED])]
 
@@ -106,13 +106,13 @@ def test_an_answer_in_no_hurry_travels_with_the_next_frame_to_that_node() -> Non
     async def main() -> None:
         wire = Wire()
         wire.post(UNHURRIED)
-        wire.courier.flush()
+        wire.sender.flush()
         wire.post(BEAT, to="elsewhere")
-        wire.courier.flush()
+        wire.sender.flush()
         assert wire.said == [("elsewhere", [BEAT])]
 
         wire.post(BEAT)
-        wire.courier.flush()
+        wire.sender.flush()
         await asyncio.sleep(1)
 
         assert wire.said[1:] == [("there", [BEAT, UNHURRIED])]
@@ -124,7 +124,7 @@ def test_an_answer_without_company_leaves_after_a_heartbeat_s_time() -> None:
     async def main() -> None:
         wire = Wire()
         wire.post(UNHURRIED)
-        wire.courier.flush()
+        wire.sender.flush()
 
         await asyncio.sleep(0.099)
         assert wire.said == []
@@ -139,7 +139,7 @@ def test_a_closed_courier_says_nothing_more() -> None:
     async def main() -> None:
         wire = Wire()
         wire.post(UNHURRIED)
-        wire.courier.close()
+        wire.sender.close()
         await asyncio.sleep(1)
 
         assert wire.said == []
@@ -151,11 +151,11 @@ def test_the_unhurried_travel_with_entries_too() -> None:
     async def main() -> None:
         wire = Wire()
         wire.post(UNHURRIED)
-        wire.courier.flush()
+        wire.sender.flush()
         assert wire.said == []
         entries = append(10)
         wire.post(entries, gid=2)
-        wire.courier.flush()
+        wire.sender.flush()
         assert wire.said == [("there", [UNHURRIED, entries])]
 
     run(main())
@@ -185,7 +185,7 @@ def test_the_unhurried_that_came_a_moment_ago_wait_for_company_yet() -> None:
         assert wire.said == [("away", [UNHURRIED])]
 
         wire.post(BEAT)
-        wire.courier.flush()
+        wire.sender.flush()
         assert wire.said[1:] == [("there", [BEAT, UNHURRIED])]
 
         wire.post(UNHURRIED)
@@ -202,7 +202,7 @@ def test_very_many_messages_without_entries_are_several_frames_too() -> None:
         wire = Wire()
         for gid in range(BARE_MESSAGES_MAX + 1):
             wire.post(BEAT, gid=gid)
-        wire.courier.flush()
+        wire.sender.flush()
         assert [len(messages) for _, messages in wire.said] == [BARE_MESSAGES_MAX, 1]
 
     run(main())

@@ -18,8 +18,8 @@ def rows() -> list[Row]:
                   "[at once]")),
         Row("P15", "`admin_password_file` requires no login until the user table exists",
             Edit("shardkv.node.auth.access_feed",
-                "if self._born_protected and self._access is None",
-                 "if False and self._access is None"), ("test",),
+                 "self._born_protected\n                and self._access is None",
+                 "False and self._access is None"), ("test",),
             tests("tests/shardkv/node/auth/test_access_feed.py::"
                   "test_a_cluster_that_is_to_be_born_protected_is_never_open")),
     ]  # fmt: skip

@@ -114,8 +114,8 @@ def clock_runs_late(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: ShardClocks, times: Mapping[ShardId, int]) -> None:
         said(self, times)
-        if self._told is not None:
-            self._told.update({shard: self._anchors[shard] for shard in times})
+        if self._leader_anchors is not None:
+            self._leader_anchors.update({shard: self._anchors[shard] for shard in times})
 
     patch.setattr(ShardClocks, "said", broken)
 
@@ -249,10 +249,10 @@ def renews_what_is_gone(patch: pytest.MonkeyPatch) -> None:
 
     async def broken(self: Claim, seconds: float) -> None:
         clock, sent = self._clerk.clock, self._clerk.clock()
-        await self._clerk.prolong({self.key: self.token}, seconds)
-        self._tenure.renewed(sent, clock())
+        await self._clerk.renew_ttls({self.key: self.token}, seconds)
+        self._validity.renewed(sent, clock())
 
-    patch.setattr(Claim, "_prolong", broken)
+    patch.setattr(Claim, "_renew_ttls", broken)
 
 
 def tells_after_a_ttl(patch: pytest.MonkeyPatch) -> None:

@@ -59,8 +59,8 @@ _ROWS = (
         "W05", "half of the voters can declare a replica divergent", VERDICTS,
         Edit(
             "shardkv.verify.comparison",
-            "for node in camp) > len(voters)",
-            "for node in camp) >= len(voters)",
+            "for node in holders) > len(voters)",
+            "for node in holders) >= len(voters)",
         ),
     ),
     (
@@ -71,8 +71,8 @@ _ROWS = (
         "W07", "states captured in different terms are compared", VERDICTS,
         Edit(
             "shardkv.verify.comparison",
-            "(told.index, told.term) != (marked.index, marked.term)",
-            "told.index != marked.index",
+            "(reply.index, reply.term) != (marked.index, marked.term)",
+            "reply.index != marked.index",
         ),
     ),
     (
@@ -166,11 +166,12 @@ _ROWS = (
     ),
     (
         "W23", "a cache keeps a value that it read before its own write", CACHE,
-        Edit("shardkv.client.recipes.cache", "if not read.is_spoiled and self", "if self"),
+        Edit("shardkv.client.recipes.cache", "if not read.is_invalidated and self", "if self"),
     ),
     (
         "W24", "a cache read after a write joins a read from before it", CACHE,
-        Edit("shardkv.client.recipes.cache", "is_good = not read.is_spoiled and ", "is_good = "),
+        Edit("shardkv.client.recipes.cache", "is_good = not read.is_invalidated and ",
+            "is_good = "),
     ),
 )  # fmt: skip
 

@@ -34,7 +34,7 @@ def begun_is_what_takes_no_part(patch: Patch) -> None:
 def rows() -> list[Row]:
     return [
         Row("V01", "leaders are colocated regardless of node load",
-            lambda p: p.setattr(leader_placement, "CALM", 9.0), ("test",),
+            lambda p: p.setattr(leader_placement, "TARGET_UTILIZATION", 9.0), ("test",),
             tests("tests/shardkv/healing/test_planner.py::"
                   "test_groups_of_the_same_nodes_gather_at_one")),
         Row("V02", "a leader moves to an event loop that it would saturate",
@@ -57,11 +57,11 @@ def rows() -> list[Row]:
             begun_is_what_takes_no_part, ("test",), tests("tests/shardkv/healing/test_growth.py::"
                   "test_a_group_that_left_is_not_called_back")),
         Row("V07", "spare nodes get groups that relieve no other node",
-            lambda p: p.setattr(growth, "RELIEF", -9.0), ("test",),
+            lambda p: p.setattr(growth, "MIN_IMPROVEMENT", -9.0), ("test",),
             tests("tests/shardkv/healing/test_growth.py::"
                   "test_groups_on_spares_and_others_relieve_the_fullest[3-1-1]")),
         Row("V08", "the threshold for a full node has no hysteresis",
-            lambda p: p.setattr(growth, "EASED", 0.0), ("test",),
+            lambda p: p.setattr(growth, "HYSTERESIS", 0.0), ("test",),
             tests("tests/shardkv/healing/test_growth.py::"
                   "test_who_is_full_stays_so_until_well_below_the_limit")),
         Row("V09", "scale-out restores a replica that an operator removed",

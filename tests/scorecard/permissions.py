@@ -99,7 +99,7 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "P23", "a user may overwrite the record of another user's file",
-        Edit(LIMITED, 'if not may_write_file(asker.reach, row.value or b""):', "if False:"),
+        Edit(LIMITED, 'if not may_write_file(caller.reach, row.value or b""):', "if False:"),
         FILES,
     ),
     (
@@ -109,7 +109,7 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "P25", "any user that knows a chunk's ID may read it",
-        Edit(LIMITED, "elif not asker.reach.may_read(file):", "elif False:"),
+        Edit(LIMITED, "elif not caller.reach.may_read(file):", "elif False:"),
         PREFIXES + "test_a_download_ends_with_the_right_to_its_file",
     ),
 )  # fmt: skip

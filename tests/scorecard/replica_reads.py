@@ -54,7 +54,7 @@ def an_answer_commits_all_that_is_here(patch: Patch) -> None:
 
     def broken(self: ForwardedReads, reply: Any) -> None:
         state = self._state
-        asked = reply.context in self._asked
+        asked = reply.context in self._requested_at
         answered(self, reply)
         if asked and state.installing is None:
             state.commit_to(min(reply.index, state.log.last.index))
@@ -116,13 +116,13 @@ def pages_are_the_ends(patch: Patch) -> None:
 def answers_confirm_every_group(patch: Patch) -> None:
     deliver = Host.deliver
 
-    def broken(self: Host, parcel: Any, address: str) -> None:
-        deliver(self, parcel, address)
-        if not isinstance(parcel.content, HeartbeatReply):
+    def broken(self: Host, envelope: Any, address: str) -> None:
+        deliver(self, envelope, address)
+        if not isinstance(envelope.content, HeartbeatReply):
             return
         for gid, replica in self.replicas.items():
             led = replica.core._leader
-            if gid == parcel.gid or not replica.leads or led is None:
+            if gid == envelope.gid or not replica.leads or led is None:
                 continue
             for member in replica.core.membership.voters:
                 if member.address == address:

@@ -350,7 +350,7 @@ def the_promise_is_not_compared(patch: Patch) -> None:
         found = find(slots)
         if found.promise is None:
             return found
-        return found._replace(promise=found.promise._replace(write_number=0, vows=()))
+        return found._replace(promise=found.promise._replace(write_number=0, promises=()))
 
     patch.setattr(raft.disk.log_store, "find_promise", broken)
 

@@ -381,7 +381,7 @@ def begins_beside_open_parts(patch: pytest.MonkeyPatch) -> None:
     """A group says how it stands for a backup before its transactions are finished."""
 
     async def broken(server: GroupServer, seconds: float) -> LeaderState:
-        server.door.stand_still(seconds)
+        server.proposal_filter.stand_still(seconds)
         await server.rsm.read()
         machine, term = server.machine, server.replica.core.term
         unsettled = machine.unsettled_count

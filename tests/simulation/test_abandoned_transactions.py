@@ -114,7 +114,7 @@ def test_a_leader_names_the_keys_that_wait_for_a_home_without_a_majority() -> No
         leader = cluster.leader(other)
         assert leader is not None
         assert leader.assembly is not None
-        (said, *_) = leader.assembly.groups[other].settling.troubles()
+        (said, *_) = leader.assembly.groups[other].settling.problems()
         assert "cannot read or write 'key " in said
         assert "its coordinator, shard 3, is not responding" in said
 
@@ -122,7 +122,7 @@ def test_a_leader_names_the_keys_that_wait_for_a_home_without_a_majority() -> No
             await node.start()
         assert {await clerk.get(key, timeout=30.0) for key in keys} in ({b"1"}, {b"2"})
         await asyncio.sleep(10.0)
-        assert leader.assembly.groups[other].settling.troubles() == ()
+        assert leader.assembly.groups[other].settling.problems() == ()
         cluster.observer.finish()
 
     run(main(), seed="a silent home")

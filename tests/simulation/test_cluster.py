@@ -239,7 +239,9 @@ def test_a_frozen_shard_that_still_takes_writes_is_caught(monkeypatch: pytest.Mo
 
     original = StoreMachine._mutate
     monkeypatch.setattr(StoreMachine, "_mutate", served)
-    monkeypatch.setattr(ProposalFilter, "refusal", lambda door, command, *, roomy=True: None)
+    monkeypatch.setattr(
+        ProposalFilter, "refusal", lambda door, command, *, has_disk_space=True: None
+    )
 
     config = ScenarioConfig(seconds=6.0, topology="T1", faults=("changes", "loss", "isolate"))
 

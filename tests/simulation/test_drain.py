@@ -79,7 +79,7 @@ class Scene:
     async def add_ignoring_states(self, gid: int, node: str, seconds: float = 10.0) -> None:
         """Add a replica as a tool of 0.3.0 does, or one whose states are stale."""
         operator = Operator(self.transport, {name: name for name in self.nodes})
-        await operator.pursue(
+        await operator.run_plan(
             partial(next_step, MemberChange(gid, (node,))), deadline=now() + seconds
         )
 

@@ -31,7 +31,7 @@ STEPS = 36
 @pytest.fixture
 def tenths(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(file_gc, "LOOK_SECONDS", 2.0)
-    monkeypatch.setattr(file_gc, "PATIENCE_SECONDS", 6.0)
+    monkeypatch.setattr(file_gc, "GRACE_SECONDS", 6.0)
     monkeypatch.setattr(file_gc, "KEPT_SECONDS", 90.0)
     monkeypatch.setattr(client, "LOOK_SECONDS", 24.0)
     monkeypatch.setattr(client, "WRITING_SECONDS", 60.0)

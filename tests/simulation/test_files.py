@@ -129,7 +129,7 @@ def test_files_are_whole_whatever_crashes(seed: int) -> None:
 def test_what_nobody_can_read_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """And an old reader goes on for as long as it reads. All patience is a tenth of what it is."""
     monkeypatch.setattr(file_gc, "LOOK_SECONDS", 2.0)
-    monkeypatch.setattr(file_gc, "PATIENCE_SECONDS", 6.0)
+    monkeypatch.setattr(file_gc, "GRACE_SECONDS", 6.0)
     monkeypatch.setattr(file_gc, "KEPT_SECONDS", 90.0)
     monkeypatch.setattr(client, "LOOK_SECONDS", 24.0)
     monkeypatch.setattr(client, "WRITING_SECONDS", 60.0)

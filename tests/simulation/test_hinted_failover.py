@@ -119,7 +119,7 @@ def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> Non
     async def story(sides: Sides) -> None:
         kv = sides.here
         await kv.put(OLD, "first", consistency="one")
-        own = kv._keepers.own
+        own = kv._hint_nodes.own
         unanswered = own.begin(OLD)
         await sides.keeper.write(OLD, b"applied", 5, unanswered.base, unanswered.stamp)
         own.begin(OLD)  # this one reaches no node
@@ -155,7 +155,7 @@ def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes
 def test_a_write_that_could_not_be_hinted_does_not_block_writes_once_the_quorum_is_back() -> None:
     async def story(sides: Sides) -> None:
         keeper = sides.keeper
-        keeper._roomy = lambda: False
+        keeper._has_disk_space = lambda: False
         await sides.part(0)
         with pytest.raises((Unavailable, OutcomeUnknown), match="is full"):
             await keeper.write(OLD, b"refused", 5)

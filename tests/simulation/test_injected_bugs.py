@@ -85,8 +85,8 @@ def test_answers_that_come_too_late_break_l7(monkeypatch: pytest.MonkeyPatch) ->
     """Seed 350: answers that waited as long as the largest election time-out; once nobody wrote
     any more, leaders went and came in a healthy group."""
 
-    def init(courier: FrameSender, dial: Any, codec: Any, hold_seconds: float) -> None:
-        original(courier, dial, codec, 0.1)
+    def init(sender: FrameSender, dial: Any, codec: Any, hold_seconds: float) -> None:
+        original(sender, dial, codec, 0.1)
 
     original = FrameSender.__init__
     monkeypatch.setattr(FrameSender, "__init__", init)

@@ -37,7 +37,7 @@ def test_a_counter_under_a_lock_loses_nothing(seed: int) -> None:
 def test_a_short_run_of_the_same(keys_max: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "KEYS_MAX", keys_max)
     if not keys_max:
-        monkeypatch.setattr(Clerk, "standing", unknown)
+        monkeypatch.setattr(Clerk, "queue_status", unknown)
     assert sum(play("short", 10.0).done.values()) > 3
 
 
@@ -83,7 +83,7 @@ def looks_at_the_queue_once(patch: pytest.MonkeyPatch) -> None:
         return await claim.is_surely_there()
 
     patch.setattr(Lock, "_comes_first", comes_first)
-    patch.setattr(Clerk, "standing", unknown)
+    patch.setattr(Clerk, "queue_status", unknown)
 
 
 def says_first_too_early(patch: pytest.MonkeyPatch) -> None:

@@ -153,12 +153,12 @@ def test_a_leader_says_where_a_key_stands_in_its_queue() -> None:
         for name in ("1", "2"):
             await one.put("{q}/" + name, "x", ttl=60)
         asked = b"{q}/"
-        assert await one.standing(asked, b"{q}/1", 1) is QueueStatus.FIRST
+        assert await one.queue_status(asked, b"{q}/1", 1) is QueueStatus.FIRST
         begun = asyncio.get_running_loop().time()
-        assert await one.standing(asked, b"{q}/2", 1) is QueueStatus.BEHIND
+        assert await one.queue_status(asked, b"{q}/2", 1) is QueueStatus.BEHIND
         assert 1 <= asyncio.get_running_loop().time() - begun < 1.1
-        assert await one.standing(asked, b"{q}/3", 9) is QueueStatus.ABSENT
-        waiting = asyncio.ensure_future(one.standing(asked, b"{q}/2", 9))
+        assert await one.queue_status(asked, b"{q}/3", 9) is QueueStatus.ABSENT
+        waiting = asyncio.ensure_future(one.queue_status(asked, b"{q}/2", 9))
         await asyncio.sleep(0.5)
         leaders = [server for server in _servers(cluster) if server.rsm.leads]
         for server in leaders:
@@ -567,15 +567,15 @@ def test_a_renewal_counts_from_when_it_was_sent(monkeypatch: pytest.MonkeyPatch)
     """K5. It is done after 2.5 s, and its answer takes four more. No other one gets through."""
 
     async def story(cluster: SimCluster, clerks: list[Clerk]) -> None:
-        prolong, nodes = Clerk.prolong, [node.address for node in cluster.nodes.values()]
+        renew_ttls, nodes = Clerk.renew_ttls, [node.address for node in cluster.nodes.values()]
 
         async def heard_late(self: Clerk, *args: Any) -> Any:
-            gone = await prolong(self, *args)
+            gone = await renew_ttls(self, *args)
             cluster.network.isolate(cluster.client_addresses[0], nodes)
             await asyncio.sleep(4)
             return gone
 
-        monkeypatch.setattr(Clerk, "prolong", heard_late)
+        monkeypatch.setattr(Clerk, "renew_ttls", heard_late)
         held = await clerks[0].lock("a", ttl=10).acquire()
         await asyncio.sleep(9.5)
         assert held.sure

@@ -21,7 +21,7 @@ from shardkv.errors import Unavailable
 from shardkv.healing.planner import HealPolicy
 from shardkv.migration import abandoned, driver
 from shardkv.protocol.commands import Abandoned
-from shardkv.recovery.abandon_group import Abandoner
+from shardkv.recovery.abandon_group import AbandonProcedure
 from shardkv.recovery.lost_shards import ShardOutcomes
 from shardkv.recovery.recover_group import Recoverer
 from shardkv.statemachine.shard import HeldShard
@@ -135,7 +135,7 @@ def begins_anew_beside_its_owner(seed: str) -> None:
         cluster.oracle.memory.gone(between)
         addresses = {name: str(node.address) for name, node in cluster.nodes.items()}
         operator = cluster.network.transport(Address("operator"))
-        abandoner = Abandoner(operator, addresses, lambda _: None)
+        abandoner = AbandonProcedure(operator, addresses, lambda _: None)
         deadline = asyncio.get_running_loop().time() + 3.0
         with pytest.raises(Unavailable, match="group 1 is at"):
             await abandoner.abandon(admin, between, deadline=deadline, although_held=True)
@@ -160,7 +160,7 @@ def test_a_shard_that_begins_anew_beside_its_owner_breaks_s1(
 
     async def broken(
         gid: GroupId, number: Any, unsettled: Any, feed: Any,
-        stands_at: Callable[[GroupId], Awaitable[int]],
+        at_config: Callable[[GroupId], Awaitable[int]],
     ) -> Abandoned | None:  # fmt: skip
         async def far(_: GroupId) -> int:
             return 2**31

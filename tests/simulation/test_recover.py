@@ -20,7 +20,7 @@ from shardctrler.types import RETIRED, ConfigNumber, ShardId
 from shardkv.errors import Unavailable
 from shardkv.protocol import admin
 from shardkv.protocol.access import TABLE
-from shardkv.protocol.recovery import REBIRTH, SUPERSEDED, Rebirth
+from shardkv.protocol.recovery import RECREATE_GROUP, SUPERSEDED, RecreateGroup
 from shardkv.recovery.assessment import RecoveryRefused, describe_assessment
 from shardkv.recovery.controller_history import MissedChanges
 from shardkv.routing import SlotRouting
@@ -260,12 +260,12 @@ def test_two_operators_at_once(seed: int) -> None:
         await world.leaderless(G1)
         left, _ = await world.recoverer.left(1)
         survivor = next(one for one in left if one.node == b.name)
-        forged = Rebirth(
+        forged = RecreateGroup(
             1, survivor.boot, survivor.uuid, survivor.replica, survivor.last_index,
             survivor.last_term, b"f" * 16,
         )  # fmt: skip
         with pytest.raises(RpcError, match="a different UUID"):
-            await world.transport.call(b.address, REBIRTH, admin.encode(forged), timeout=5)
+            await world.transport.call(b.address, RECREATE_GROUP, admin.encode(forged), timeout=5)
         now = asyncio.get_running_loop().time()
         both = await asyncio.gather(
             *(world.recoverer.apply(world.admin, 1, deadline=now + 20) for _ in range(2)),

@@ -65,7 +65,7 @@ def test_a_shard_is_served_where_it_is_until_its_next_owner_is_there(
 def short_of_room(cluster: SimCluster, nodes: list[str]) -> None:
     """From now on the disks of these nodes are below their watermark."""
     for node in nodes:
-        cluster.nodes[node].disk_space.roomy = False
+        cluster.nodes[node].disk_space.has_disk_space = False
 
 
 @pytest.mark.release

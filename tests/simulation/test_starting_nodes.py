@@ -18,5 +18,5 @@ def test_a_node_that_starts_knows_every_method_that_it_will_answer() -> None:
         assert node.transport is not None
         return set(node.transport._handlers)
 
-    of_recovery = {recovery.LEFT, recovery.STANDS, recovery.REBIRTH, recovery.RETIRE}
+    of_recovery = {recovery.LEFT, recovery.SHARD_STATES, recovery.RECREATE_GROUP, recovery.RETIRE}
     assert run(main(), seed="methods") - set(DEFERRED_AT_STARTUP) - of_recovery <= {STATUS}

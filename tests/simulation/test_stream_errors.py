@@ -107,7 +107,7 @@ def test_the_gateway_releases_its_clients_when_the_cluster_is_replaced() -> None
         world.account().ask_who = no_answer
         await asyncio.sleep(5)
         accounts = world.gateways[0].accounts
-        assert accounts.anybody is None and isinstance(accounts.trouble, IncompatibleCluster)
+        assert accounts.anybody is None and isinstance(accounts.failure, IncompatibleCluster)
         assert worker.is_closing()
 
     played(story, gateways=1)

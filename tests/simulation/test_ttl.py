@@ -15,7 +15,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.leases import Lease
-from shardkv.protocol.commands import At, Prolong
+from shardkv.protocol.commands import At, RenewTtls
 from shardkv.protocol.kv import Proposal
 from shardkv.server import key_expiry
 from shardkv.server.key_expiry import KeyExpirer, ShardClocks
@@ -158,7 +158,7 @@ def silent_renewals(patch: pytest.MonkeyPatch) -> None:
 
     def silent(self: KeyExpirer, proposal: Proposal) -> Any:
         said = timed(self, proposal)
-        is_renewal = isinstance(proposal.command, Prolong)
+        is_renewal = isinstance(proposal.command, RenewTtls)
         return said._replace(times=()) if is_renewal and isinstance(said, At) else said
 
     patch.setattr(KeyExpirer, "timed", silent)

@@ -218,7 +218,7 @@ def test_replicas_are_alike_at_one_entry_while_clients_write_and_shards_move(see
                     moving += any(machine.unsettled for machine in cluster.machines(gid or G1))
                     before = done[0]
                     found = await compared(cluster, gid)
-                    assert not found.trouble and not found.skipped, found
+                    assert not found.failure and not found.skipped, found
                     assert len(found.held) == 3 and found.index > 0
                     assert found.verdict == ((), (), {}), found
                     assert gid == 0 or done[0] > before, "nobody waits for it"
@@ -325,7 +325,7 @@ def test_two_who_compare_at_once_do_not_take_different_moments_for_differences()
                     compared(cluster, G1, "one"), compared(cluster, G1, "other")
                 )
                 for found in both:
-                    assert found.trouble or found.verdict == ((), (), {}), found
-                assert any(not found.trouble for found in both)
+                    assert found.failure or found.verdict == ((), (), {}), found
+                assert any(not found.failure for found in both)
 
     play(story, 4, groups=1)

@@ -43,7 +43,7 @@ def draw(rng: Random, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(change_feed, "SHARED_BYTES_MAX", rng.choice((0, 60_000)))
     patch.setattr(change_feed, "ANSWERS_MAX", rng.choice((1, 4_096)))
     patch.setattr(change_feed, "KNOWN_BYTES_MAX", rng.choice((0, 1_000)))
-    patch.setattr(change_feed, "UNASKED_SECONDS", REST_SECONDS / 2)
+    patch.setattr(change_feed, "IDLE_FEED_SECONDS", REST_SECONDS / 2)
     patch.setattr(watches, "WAIT_SECONDS", rng.choice((3.0, 15.0)))
     patch.setattr(watches, "HELD_CHANGES_MAX", rng.choice((1, 3, 10_000)))
     patch.setattr(watches, "HELD_BYTES_MAX", rng.choice((1, 4_000_000)))

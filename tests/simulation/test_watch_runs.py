@@ -8,7 +8,7 @@ from raft.types import Index
 from shardctrler.types import ShardId
 from shardkv.client.watch_state import WatchState
 from shardkv.protocol.causal_tokens import Mark
-from shardkv.protocol.change_feed import ChangeFeedReply, NewsQuestion, WatchPosition
+from shardkv.protocol.change_feed import ChangeFeedReply, ChangeFeedRequest, WatchPosition
 from shardkv.server.change_feed import Changed, ChangeFeed, RecentChanges
 from simulator.nemesis import COSTLY_FAULTS, RARE_FAULTS
 from simulator.observer import InvariantBroken
@@ -62,7 +62,7 @@ def answers_from_a_memory_that_was_trimmed(patch: pytest.MonkeyPatch) -> None:
 def compares_no_epochs(patch: pytest.MonkeyPatch) -> None:
     look = ChangeFeed._look
 
-    def careless(self: ChangeFeed, question: NewsQuestion) -> ChangeFeedReply:
+    def careless(self: ChangeFeed, question: ChangeFeedRequest) -> ChangeFeedReply:
         places = [
             place
             if place.mark is None

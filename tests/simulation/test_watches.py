@@ -21,7 +21,7 @@ from shardkv.errors import Closed, InvalidArgument, Unavailable
 from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import (
     ChangeFeedReply,
-    NewsQuestion,
+    ChangeFeedRequest,
     WatchPosition,
     encode_feed_reply,
 )
@@ -206,8 +206,8 @@ def test_watches_that_have_ended_cost_a_leader_no_memory(monkeypatch: pytest.Mon
         for number in range(50):
             async with kv.watch(key=f"a{number}"):
                 await asyncio.sleep(1)
-        services = [node.assembly.news for node in cluster.nodes.values() if node.assembly]
-        assert max(len(each._answers) for s in services for each in s._news.values()) <= 10
+        services = [node.assembly.change_feed for node in cluster.nodes.values() if node.assembly]
+        assert max(len(each._answers) for s in services for each in s._feeds.values()) <= 10
         await kv.put("last", "1")
         assert await told(last, 1, seconds=1) == {b"last": b"1"}
 
@@ -282,7 +282,7 @@ def test_what_must_hold_all_that_was_acknowledged_is_asked_by_each() -> None:
         questions = ChangeFeedPoller(leader)  # type: ignore[arg-type]
         to, place = Address("n1:1"), WatchPosition((ShardId(0),), Mark(1, 1))
         for wait_ms, applied in ((0, [1, 2, 3]), (1_000, [4, 4, 4])):
-            question = NewsQuestion(GroupId(1), 1, wait_ms, b"", False, (place,))
+            question = ChangeFeedRequest(GroupId(1), 1, wait_ms, b"", False, (place,))
             if wait_ms:
                 asked = [questions.follow(to, question, 2.0, lambda _: False) for _ in range(3)]
             else:
@@ -334,7 +334,7 @@ def test_a_watch_that_is_left_asks_no_more() -> None:
 
         assert tasks_of_watches() == 0
         assemblies = [node.assembly for node in cluster.nodes.values()]
-        assert [each.news.questions for each in assemblies if each is not None] == [0] * 3
+        assert [each.change_feed.questions for each in assemblies if each is not None] == [0] * 3
 
     on_a_cluster(story)
 

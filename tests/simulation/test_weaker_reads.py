@@ -230,11 +230,11 @@ def test_a_stale_read_is_answered_without_the_leader_while_the_replica_is_young(
         await asyncio.sleep(2 * REFRESH_SECONDS)
         replicas = [node.host.replicas[ONE] for node in world.cluster.nodes.values() if node.host]
         followers = [replica for replica in replicas if not replica.leads]
-        before = [replica.reads.asked for replica in followers]
+        before = [replica.reads.in_flight for replica in followers]
         rounds = world.cluster.observer.probes["read confirmed on a follower"]
         for _ in range(30):
             assert await world.clerk.get(KEY, consistency="stale", max_age=5.0) == b"value"
-        assert [replica.reads.asked for replica in followers] == before
+        assert [replica.reads.in_flight for replica in followers] == before
         return [world.cluster.observer.probes["read confirmed on a follower"] - rounds]
 
     assert told(story) == [0]
@@ -515,9 +515,9 @@ def _drop(node: SimNode, gid: GroupId, other: SimNode) -> None:
     assert host is not None
     deliver = host.deliver
 
-    def filtered(parcel: Envelope, address: str) -> None:
-        if parcel.gid != gid or other.address not in (address, node.address):
-            deliver(parcel, address)
+    def filtered(envelope: Envelope, address: str) -> None:
+        if envelope.gid != gid or other.address not in (address, node.address):
+            deliver(envelope, address)
 
     host.deliver = filtered  # type: ignore[method-assign]
 

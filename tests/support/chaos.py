@@ -124,13 +124,13 @@ class WatchedCourier:
     def __init__(self, node: "ChaosNode", host: Host, inner: Sender) -> None:
         self._node, self._host, self._inner = node, host, inner
 
-    def post(self, address: str, parcel: Envelope) -> None:
+    def post(self, address: str, envelope: Envelope) -> None:
         node = self._node
         replica = self._host.replicas.get(GID)
         if replica is not None:
-            node.oracle.sent(node.name, replica, node.boot, parcel.content)
-        self._inner.post(address, parcel)
-        node.spring(type(parcel.content).__name__)
+            node.oracle.sent(node.name, replica, node.boot, envelope.content)
+        self._inner.post(address, envelope)
+        node.spring(type(envelope.content).__name__)
 
     def flush(self) -> None:
         node = self._node
@@ -192,8 +192,8 @@ class ChaosNode(Node):
     async def start_replica(self, gid: GroupId) -> Replica:
         host = self.host
         assert host is not None
-        if not isinstance(host._courier, WatchedCourier):
-            host._courier = WatchedCourier(self, host, host._courier)
+        if not isinstance(host._sender, WatchedCourier):
+            host._sender = WatchedCourier(self, host, host._sender)
         machine = WatchedMachine(self)
         replica = await host.start_replica(gid, machine)
         machine.attach(replica)

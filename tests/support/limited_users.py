@@ -23,7 +23,7 @@ from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
 from shardkv.protocol import kv
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import Asked
+from shardkv.protocol.commands import ClientRequest
 from shardkv.routing import SlotRouting
 from simulator.cluster import CLUSTER, SimCluster
 from tests.support.http import silent
@@ -84,7 +84,7 @@ class Judged:
         self.keeper.replace(UserIndex(self.keeper.users.version + 1, table))
         for node in self.cluster.nodes.values():
             if node.assembly is not None:
-                node.assembly.news.hurry()
+                node.assembly.change_feed.expire_requests()
 
     def connections(self, user: User, version: int = 2) -> Connections:
         self._programs += 1
@@ -107,7 +107,7 @@ class Judged:
                 return gid, leader.address
         raise AssertionError(f"nobody serves shard {shard}")
 
-    async def ask(self, user: User, command: Asked) -> kv.Result:
+    async def ask(self, user: User, command: ClientRequest) -> kv.Result:
         """One command, as no clerk need send it."""
         gid, to = self.leader_of(command.shard)
         frame = kv.encode_frame(gid, 0, [encode(command)])

@@ -116,7 +116,7 @@ class Durable:
     def promised(self) -> HardState:
         """What the promise beside the log says of this replica."""
         promise = find_promise(self._slots).promise
-        for vow in promise.vows if promise is not None else ():
+        for vow in promise.promises if promise is not None else ():
             if vow.gid == self._gid and vow.replica == self.replica:
                 return vow.hard_state
         return HardState()

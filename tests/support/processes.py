@@ -409,7 +409,7 @@ class Cluster:
 
     # Single nodes
 
-    def obituary(self, name: str) -> tuple[str, list[str]]:
+    def exit_report(self, name: str) -> tuple[str, list[str]]:
         """What `up` says of a node that ended: how, and the words of the command to restart it."""
 
         def said() -> tuple[str, list[str]] | None:
@@ -428,7 +428,7 @@ class Cluster:
         node = self.nodes[name]
         assert not self.runs(name)
         if node.process is None:
-            words = self.obituary(name)[1]
+            words = self.exit_report(name)[1]
             assert words == ["shardkv", "node", "--data", str(node.data)]
         process = self.start_node(node.data, program=program or PROGRAM)
         node.process, node.pid = process, process.pid

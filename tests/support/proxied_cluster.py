@@ -20,7 +20,7 @@ async def through_proxies(cluster: Cluster) -> AsyncIterator[Links]:
     async with Links(nodes) as links:
         for name in cluster.nodes:
             await asyncio.to_thread(cluster.kill, name)
-            await asyncio.to_thread(cluster.obituary, name)
+            await asyncio.to_thread(cluster.exit_report, name)
         for name in cluster.nodes:
             start(cluster, name, links)
         yield links

@@ -17,7 +17,7 @@ from raft.types import GroupId, GroupUuid
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.healing.planner import HealPolicy
-from shardkv.recovery.abandon_group import Abandoner
+from shardkv.recovery.abandon_group import AbandonProcedure
 from shardkv.recovery.lost_shards import ShardOutcomes
 from shardkv.recovery.recover_group import Recoverer
 from shardkv.statemachine.epochs import SPAN
@@ -117,8 +117,8 @@ class World:
         return Recoverer(self.transport, self._addresses, self._rng, self.said.append)
 
     @property
-    def abandoner(self) -> Abandoner:
-        return Abandoner(self.transport, self._addresses, self.said.append)
+    def abandoner(self) -> AbandonProcedure:
+        return AbandonProcedure(self.transport, self._addresses, self.said.append)
 
     @property
     def _addresses(self) -> dict[str, str]:

@@ -29,7 +29,7 @@ class Client(asyncio.Transport):
         super().__init__()
         self.heard: deque[Any] = deque()
         self.unread_bytes = 0  # what the gateway is told of its buffer
-        self._news = asyncio.Event()
+        self._feeds = asyncio.Event()
         self._is_closed = False
         self._connection = Connection(gateway)
         self._connection.connection_made(self)
@@ -46,8 +46,8 @@ class Client(asyncio.Transport):
     async def next(self, seconds: float = 60) -> Any:
         async with asyncio.timeout(seconds):
             while not self.heard:
-                self._news.clear()
-                await self._news.wait()
+                self._feeds.clear()
+                await self._feeds.wait()
         return self.heard.popleft()
 
     async def ask(self, *commands: str | list[str]) -> Any:
@@ -62,7 +62,7 @@ class Client(asyncio.Transport):
         while at < len(text):
             answer, at = _parsed(text, at)
             self.heard.append(answer)
-        self._news.set()
+        self._feeds.set()
 
     def get_write_buffer_size(self) -> int:
         return self.unread_bytes

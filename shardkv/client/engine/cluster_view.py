@@ -73,7 +73,7 @@ class ClusterView:
     ) -> None:
         self.view: View | None = None
         self.routing = routing
-        self.trouble = ""  # Why the last refresh failed, if known.
+        self.failure = ""  # Why the last refresh failed, if known.
         self._transport = transport
         self.controller = controller
         self.nodes = nodes
@@ -118,7 +118,7 @@ class ClusterView:
         if self.routing is None:
             self.routing = SlotRouting(len(view.config.shards))
         self.view = view
-        self.trouble = ""
+        self.failure = ""
         is_new = before is None or view.config.number != before.config.number
         for subscriber in list(self._subscribers):  # Rerouting may create another engine.
             subscriber.changed(view, is_new)
@@ -146,7 +146,7 @@ class ClusterView:
             try:
                 view = await self.controller.newest()
             except ShardCtrlerError as error:  # The operations' deadlines limit the retries.
-                self.trouble = f"controller: {error}"
+                self.failure = f"controller: {error}"
                 log.debug("failed to fetch the configuration from the controller: %s", error)
                 if denied := self._denial(error):
                     for subscriber in list(self._subscribers):
@@ -210,9 +210,9 @@ class ClusterView:
                 async with asyncio.timeout(None if self.view is None else REFRESH_SECONDS):
                     self.adopt(await self.controller.newest())
             except TimeoutError:
-                self.trouble = "controller: request timed out"
+                self.failure = "controller: request timed out"
             except ShardCtrlerError as error:  # The caller retries until its deadline.
-                self.trouble = f"controller: {error}"
+                self.failure = f"controller: {error}"
                 if denied := self._denial(error):
                     raise denied from None
             finally:
@@ -234,19 +234,19 @@ class ClusterView:
         except TimeoutError:
             if outage := self.outage(CONTROLLER):
                 raise unavailable(outage) from None
-            trouble = f" ({self.trouble})" if self.trouble else ""
+            failure = f" ({self.failure})" if self.failure else ""
             raise Unavailable(
-                f"timed out fetching the configuration{trouble}: nothing was done"
+                f"timed out fetching the configuration{failure}: nothing was done"
             ) from None
         return self.routing
 
     # Diagnosis of timeouts
 
     @property
-    def trouble_of_any(self) -> str:
+    def last_failure(self) -> str:
         """The reason why there is no configuration yet."""
         turned_away: str = getattr(self.controller, "turned_away", "")
-        return self.trouble or turned_away or "no configuration yet"
+        return self.failure or turned_away or "no configuration yet"
 
     def outage(self, gid: GroupId) -> str:
         """Describe a group's unavailable nodes and what to do, or return "" if none are known."""

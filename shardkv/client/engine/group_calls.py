@@ -46,13 +46,13 @@ class Route:
     Attributes:
         number: The number of the configuration used for routing.
         redirects: The groups to ask about shards that their owners do not have yet.
-        trouble: A description of the latest failure.
+        failure: A description of the latest failure.
     """
 
     def __init__(self, network: Network, *, asks_leaders: bool) -> None:
         self.number = 0
         self.redirects = Redirects()
-        self.trouble = ""
+        self.failure = ""
         self._network = network
         self._asks_leaders = asks_leaders
         self._leaders: dict[GroupId, Address] = {}  # Leaders learned through this route.
@@ -72,7 +72,7 @@ class Route:
         """
         members = self._network.members(view, gid) if gid != NO_GROUP else ()
         if not members:
-            self.trouble = f"no group serves shard {shards[0]}"
+            self.failure = f"no group serves shard {shards[0]}"
             for shard in shards:
                 self.redirects.forget(shard)
         return members
@@ -96,7 +96,7 @@ class Route:
         """Advance to the group's next replica."""
         self._turns[gid] = self._turns.get(gid, 0) + 1
 
-    def in_vain(self, gid: GroupId, to: Address, members: Sequence[Address]) -> bool:
+    def member_failed(self, gid: GroupId, to: Address, members: Sequence[Address]) -> bool:
         """Advance past a member that failed, and return whether all members have been tried."""
         self._leaders.pop(gid, None)
         if gid not in self._turns and to in members:
@@ -104,15 +104,15 @@ class Route:
         self.turn(gid)
         return self._turns[gid] % len(members) == 0
 
-    def unheard(self, view: View, gid: GroupId, shards: Iterable[ShardId]) -> None:
+    def group_unresponsive(self, view: View, gid: GroupId, shards: Iterable[ShardId]) -> None:
         """Switch these shards between owner and previous owner because `gid` is unresponsive."""
         for shard in shards:
             if self._network.members(view, view.config.previous[shard]):
-                self.redirects.unheard(view.config, shard, gid)
+                self.redirects.group_unresponsive(view.config, shard, gid)
 
     def elsewhere(self, view: View, gid: GroupId, shard: ShardId, answer: Answer) -> RetryAction:
         """Follow a response that says the group does not serve the shard (see `redirects.py`)."""
-        self.trouble = f"group {gid} returned {answer.code.name} for shard {shard}"
+        self.failure = f"group {gid} returned {answer.code.name} for shard {shard}"
         if answer.code is Code.NOT_READY:
             number, source = answer.facts
             return self.redirects.not_ready(view.config, shard, gid, number, GroupId(source))

@@ -123,7 +123,7 @@ class LeaderLink(Link[Pending]):
         self._redirects = 0
         self._rng = rng
         self._quick_retries = 0  # Counted since the leader last responded.
-        self._patience = CALL_SECONDS
+        self._attempt_timeout = CALL_SECONDS
         self._fit = FRAME_OPERATIONS  # Operations per frame whose values fit in one reply.
         self._frames = 0
         self._gathered = 0  # The queue's length when `_is_gathering` last saw it grow.
@@ -253,9 +253,9 @@ class LeaderLink(Link[Pending]):
 
     def reply_timeout(self, batch: Sequence[Pending], frame_bytes: int) -> float:
         """Return how many seconds to wait for the reply to a frame."""
-        if self._patience <= CALL_SECONDS:
-            return self._patience
-        return min(self._patience, self._attempt_timeout_max(batch, frame_bytes))
+        if self._attempt_timeout <= CALL_SECONDS:
+            return self._attempt_timeout
+        return min(self._attempt_timeout, self._attempt_timeout_max(batch, frame_bytes))
 
     def decode(self, batch: Sequence[Pending], body: bytes) -> Reply:
         """Decode the reply to a batch, or raise `BadFrame`."""
@@ -280,7 +280,7 @@ class LeaderLink(Link[Pending]):
             self._heard = True
             self._on_refused(to, batch, outcome)
         else:
-            self.trouble = with_address(to, outcome)
+            self.failure = with_address(to, outcome)
             if not isinstance(outcome, Unreachable):
                 self._on_silence(batch, attempt.frame_bytes)
                 if attempt.seconds > CALL_SECONDS / 2:  # A slow node, not a dead process.
@@ -298,9 +298,11 @@ class LeaderLink(Link[Pending]):
         for pending in batch:
             pending.doubtful = True
         # Not the first consecutive timeout.
-        if self._reads(batch) and self._patience > CALL_SECONDS:
+        if self._reads(batch) and self._attempt_timeout > CALL_SECONDS:
             self._fit = max(1, len(batch) // 2)
-        self._patience = min(self._patience * 2, self._attempt_timeout_max(batch, frame_bytes))
+        self._attempt_timeout = min(
+            self._attempt_timeout * 2, self._attempt_timeout_max(batch, frame_bytes)
+        )
         self._room = max(PAYLOAD_BYTES_MIN, min(self._room, frame_bytes) // 2)
 
     def _attempt_timeout_max(self, batch: Sequence[Pending], frame_bytes: int) -> float:
@@ -312,27 +314,27 @@ class LeaderLink(Link[Pending]):
         return any(pending.op is None for pending in batch)
 
     async def _call(
-        self, to: Address, frame: bytes, batch: Sequence[Pending], patience: float
+        self, to: Address, frame: bytes, batch: Sequence[Pending], timeout: float
     ) -> bytes:
-        return await self._transport.call(to, self.method, frame, timeout=patience)
+        return await self._transport.call(to, self.method, frame, timeout=timeout)
 
     def _on_reply(self, to: Address, batch: list[Pending], reply: Reply, took: float) -> None:
         match reply.status:
             case Status.ANSWERED:
-                self._patience = max(CALL_SECONDS, 2 * took)
+                self._attempt_timeout = max(CALL_SECONDS, 2 * took)
                 self._answer_took(took)
                 self._room = min(2 * self._room, PAYLOAD_BYTES_MAX)
                 self._on_results(to, batch, reply)
             case Status.NOT_LEADER:
-                self.trouble = f"{to}: not the leader of group {self.gid}"
+                self.failure = f"{to}: not the leader of group {self.gid}"
                 self._again(batch)
                 self._redirect(to, reply.leader)
             case Status.NO_SUCH_GROUP:
-                self.trouble = f"{to}: hosts no replica of group {self.gid}"
+                self.failure = f"{to}: hosts no replica of group {self.gid}"
                 self._again(batch)
                 self._next_member(to)
             case Status.BUSY:
-                self.trouble = f"{to}: too many operations in flight"
+                self.failure = f"{to}: too many operations in flight"
                 self._again(batch)
                 self._wait(RETRY_SECONDS)
 
@@ -361,24 +363,24 @@ class LeaderLink(Link[Pending]):
             lost = lost or result in (FailureReason.NOT_LEADER, FailureReason.UNKNOWN)
             busy = busy or result is FailureReason.BUSY
         if later:
-            self.trouble = f"{to}: the disks of group {self.gid} are full"
+            self.failure = f"{to}: the disks of group {self.gid} are full"
             self._held_back += 1
             self._loop.call_later(RETRY_SECONDS, self._put_back, later)
         self._again(again)
         self._note_room(len(batch), crowded)
         if lost:
-            self.trouble = f"{to}: lost leadership of group {self.gid}"
+            self.failure = f"{to}: lost leadership of group {self.gid}"
             self._redirect(to, reply.leader)
             return
         self._leader = to
         self._redirects = self._quick_retries = 0
         if busy:
-            self.trouble = f"{to}: group {self.gid} has too many uncommitted writes"
+            self.failure = f"{to}: group {self.gid} has too many uncommitted writes"
             self._wait(RETRY_SECONDS)
         else:
             self._backoff.reset()
             if not self._held_back:
-                self._trouble = ""
+                self._failure = ""
 
     def _marked(self, batch: Sequence[Pending]) -> int:
         """Return the number of shard epochs that the reply to this batch contains."""
@@ -417,7 +419,7 @@ class LeaderLink(Link[Pending]):
             for pending in batch:
                 self._router.denied(pending, error)
             return
-        self.trouble = f"{to}: {refusal}"
+        self.failure = f"{to}: {refusal}"
         if refusal.code not in _DEFINITE:
             for pending in batch:  # The handler failed, possibly after proposing the writes.
                 pending.doubtful = True

@@ -23,7 +23,7 @@ from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.protocol.change_feed import (
     CHANGE_FEED,
-    NewsQuestion,
+    ChangeFeedRequest,
     WatchPosition,
     decode_feed_reply,
     encode_feed_request,
@@ -63,7 +63,7 @@ class Target(NamedTuple):
     def probe(self) -> bytes:
         # A request without a position returns immediately. Waiting 0 ms would add a read barrier.
         places = (WatchPosition((self.shard,), None),)
-        return encode_feed_request(NewsQuestion(self.gid, 0, 1, self.key, self.whole, places))
+        return encode_feed_request(ChangeFeedRequest(self.gid, 0, 1, self.key, self.whole, places))
 
 
 class _Poll:

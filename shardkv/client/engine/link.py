@@ -39,7 +39,7 @@ Such a timer counts as on time. Rescheduling it for the remainder would cause a 
 FRAME_HEAD_BYTES: Final = 64
 QUEUED_MIN: Final = 1_024
 """Finished operations are purged from the queue only when it is longer than this."""
-TROUBLE_SECONDS: Final = 10.0
+FAILURE_MEMORY_SECONDS: Final = 10.0
 """How long a failure is quoted in timeout errors, unless a successful reply clears it earlier."""
 
 P = TypeVar("P", bound=Pending)
@@ -58,7 +58,7 @@ class Router(NamedTuple):
     """Reroutes the operation if it now belongs to another group, and returns whether it did."""
     denied: Callable[[Pending, NotAllowed], None]
     """Called when the client lacks permission for the operation, which no replica would grant."""
-    in_vain: Callable[[GroupId, bool], None]
+    member_failed: Callable[[GroupId, bool], None]
     """Called after every member has failed, because the membership may have changed.
 
     The second argument is whether any member responded.
@@ -77,8 +77,8 @@ class Link(Generic[P]):
     ) -> None:
         self.gid = gid
         self.config_number = 0  # The configuration that the client routes by.
-        self._trouble = ""
-        self._trouble_at = 0.0
+        self._failure = ""
+        self._failure_at = 0.0
         self._transport = transport
         self._router = router
         self._answered = router.answered  # Cached, because every operation calls it.
@@ -98,14 +98,16 @@ class Link(Generic[P]):
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     @property
-    def trouble(self) -> str:
+    def failure(self) -> str:
         """The latest failure, for timeout errors, or "" if there is no recent one."""
-        return self._trouble if self._loop.time() - self._trouble_at < TROUBLE_SECONDS else ""
+        return (
+            self._failure if self._loop.time() - self._failure_at < FAILURE_MEMORY_SECONDS else ""
+        )
 
-    @trouble.setter
-    def trouble(self, text: str) -> None:
-        self._trouble = text
-        self._trouble_at = self._loop.time()
+    @failure.setter
+    def failure(self, text: str) -> None:
+        self._failure = text
+        self._failure_at = self._loop.time()
 
     def put(self, pending: P) -> None:
         """Queue an operation for sending."""
@@ -221,7 +223,7 @@ class Link(Generic[P]):
     def _report_failed_round(self) -> None:
         """Notify the engine that every member has been tried without success."""
         heard, self._heard = self._heard, False
-        self._router.in_vain(self.gid, heard)
+        self._router.member_failed(self.gid, heard)
 
     def _wait(self, least: float = 0.0) -> None:
         """Back off for `least` seconds plus the next backoff delay."""

@@ -279,8 +279,8 @@ class ShardSessions:
         "_sessions",
         "_spare",
         "_window",
+        "failure",
         "opening",
-        "trouble",
         "waiting",
     )
 
@@ -292,7 +292,7 @@ class ShardSessions:
         self.waiting: deque[Pending] = deque()
         self._ended = 0  # Waiting writes that have finished since the last purge.
         self.opening: Pending | None = None  # The OpenSession request in flight, if any.
-        self.trouble = ""  # Why the shard cannot open a session, for timeout errors.
+        self.failure = ""  # Why the shard cannot open a session, for timeout errors.
 
     def number(self, write: Pending, now: float) -> bool:
         """Assign a session and sequence number to a write. Return False if all are full."""
@@ -381,7 +381,7 @@ class ShardSessions:
             self.opening = None
 
     def opened(self, number: SessionId, now: float) -> None:
-        self.trouble = ""
+        self.failure = ""
         self._sessions.append(Session(number, now, self._window))
 
     def forget(self, session: Session) -> None:

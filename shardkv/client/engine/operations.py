@@ -228,7 +228,7 @@ class Operations:
         if self._closed:
             raise self._over()
         if asyncio.get_running_loop() is not self._loop:
-            raise self._of_another_loop()
+            raise self._wrong_loop_error()
 
     def seconds(self, timeout: object) -> float:
         """Return the effective timeout for a call's `timeout` argument. Thread-safe.
@@ -262,7 +262,7 @@ class Operations:
         if self._closed:
             raise self._over()
         if asyncio.get_running_loop() is not self._loop:
-            raise self._of_another_loop()
+            raise self._wrong_loop_error()
         seconds = self._timeout if timeout is None else seconds_of(timeout)
         if not seconds > 0:
             raise invalid_timeout_error(seconds)
@@ -331,7 +331,7 @@ class Operations:
             return
         opening = sessions.opening = Pending(self._loop.create_future(), None)
         opening.shard = shard
-        sessions.trouble = ""
+        sessions.failure = ""
         self._route(opening)
 
     def _sessions_changed(self, shard: ShardId, sessions: ShardSessions) -> None:
@@ -376,11 +376,11 @@ class Operations:
         self._give_up(pending, "request timed out")
 
     def _give_up(self, pending: Pending, why: str) -> None:
-        trouble = self._trouble(pending)
-        message = f"{why} ({trouble})" if trouble else why
+        failure = self._failure(pending)
+        message = f"{why} ({failure})" if failure else why
         outage = self._outage(pending)
-        if isinstance(pending, ReadPending) and pending.trouble is not None:
-            self._fail(pending, pending.trouble)
+        if isinstance(pending, ReadPending) and pending.failure is not None:
+            self._fail(pending, pending.failure)
         elif pending.unknown:
             text = f"the write may have been applied: {outage}" if outage else ""
             self._fail(
@@ -398,23 +398,23 @@ class Operations:
             return self._known.outage(CONTROLLER)
         return self._known.outage(self._redirects.group(config, pending.shard))
 
-    def _trouble(self, pending: Pending) -> str:
+    def _failure(self, pending: Pending) -> str:
         """Describe the latest known obstacle to the operation, for its timeout error."""
         if pending.locks_met:
             return "a transaction has locked the key"
         config = self.config
         if config is None or pending.shard == NO_SHARD:
-            return self._known.trouble_of_any
+            return self._known.last_failure
         gid = self._redirects.group(config, pending.shard)
         if gid == NO_GROUP:
             return f"no group serves shard {pending.shard} in config {config.number}"
         sessions = self._sessions.get(pending.shard)
         waits = pending.op is not None and pending.session is None
-        if waits and sessions is not None and sessions.trouble:
-            return sessions.trouble
+        if waits and sessions is not None and sessions.failure:
+            return sessions.failure
         if isinstance(pending, ReadPending):
-            return self._reads.trouble(gid) or self._known.trouble
-        return self._links[gid].trouble if gid in self._links else self._known.trouble
+            return self._reads.failure(gid) or self._known.failure
+        return self._links[gid].failure if gid in self._links else self._known.failure
 
     # Lending to threads that make blocking calls (`calling_thread.py`)
 
@@ -529,7 +529,7 @@ class Operations:
             case Code.WRONG_GROUP | Code.NOT_READY:
                 self._elsewhere(gid, pending, result)
             case Code.SESSIONS_FULL:
-                self._sessions[pending.shard].trouble = str(
+                self._sessions[pending.shard].failure = str(
                     error_of(result, shard=pending.shard, group=gid)
                 )
                 self._park(pending)
@@ -720,7 +720,7 @@ class Operations:
             "single `asyncio.run()`"
         )
 
-    def _of_another_loop(self) -> ShardKVError:
+    def _wrong_loop_error(self) -> ShardKVError:
         """Return the error for a call from another event loop, which could not await the result."""
         if self._forks != forks.count():
             return Forked(forks.STAYS)
@@ -733,13 +733,13 @@ class Operations:
     async def _current(self, refresh: bool, stale: bool) -> View | None:
         """Return the view for routing a listing."""
         if asyncio.get_running_loop() is not self._loop:
-            raise self._of_another_loop()
+            raise self._wrong_loop_error()
         return await self._known.current(refresh, stale)
 
     async def routing(self, timeout: float | None) -> Routing:
         """Return the key-to-shard routing, fetching the configuration first if necessary."""
         if self._known.routing is None and asyncio.get_running_loop() is not self._loop:
-            raise self._of_another_loop()
+            raise self._wrong_loop_error()
         return await self._known.known_routing(self.seconds(timeout))
 
     def _leader(self, gid: GroupId) -> Address | None:
@@ -774,7 +774,7 @@ class Operations:
         assert config is not None, "routing requires a configuration"
         for number, previous in enumerate(config.previous):
             if self._is_there(previous):
-                self._redirects.unheard(config, ShardId(number), gid)
+                self._redirects.group_unresponsive(config, ShardId(number), gid)
 
     def _view_changed(self, view: View, is_new_config: bool) -> None:
         """Update the links' members from a new view, and reroute if the configuration changed."""

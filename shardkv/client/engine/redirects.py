@@ -100,8 +100,8 @@ class Redirects:
         number, holder = facts[0], GroupId(facts[1]) if len(facts) > 1 else NO_GROUP
         if number > config.number:
             return RetryAction.REFRESH
-        asked = self.group(config, shard)
-        if gid != asked:
+        queried = self.group(config, shard)
+        if gid != queried:
             return RetryAction.GO  # The request was sent before the latest redirect.
         if number < config.number and holder not in (gid, NO_GROUP):
             return self._turn(shard, None if holder == config.shards[shard] else holder)
@@ -113,7 +113,7 @@ class Redirects:
             return self._turn(shard, previous)
         return RetryAction.PAUSE
 
-    def unheard(self, config: ShardConfig, shard: ShardId, gid: GroupId) -> None:
+    def group_unresponsive(self, config: ShardConfig, shard: ShardId, gid: GroupId) -> None:
         """Switch between owner and previous owner if the current target `gid` is unresponsive."""
         owner, previous = config.shards[shard], config.previous[shard]
         if gid == self.group(config, shard) and previous not in (owner, NO_GROUP):

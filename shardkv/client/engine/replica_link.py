@@ -50,7 +50,7 @@ _ROUNDS_MAX: Final = 2
 class ReadPending(Pending):
     """A read that any replica may serve."""
 
-    __slots__ = ("age_ms", "asked_of", "reading", "too_old", "tried", "tried_before")
+    __slots__ = ("age_ms", "reading", "target_gid", "too_old", "tried", "tried_before")
 
     def __init__(
         self, future: "asyncio.Future[Any]", key: bytes, reading: Reading, marks: ReadSession | None
@@ -59,13 +59,13 @@ class ReadPending(Pending):
         self.reading = reading
         self.marks = marks
         self.tried = 0  # Number of failed attempts.
-        self.asked_of: GroupId | None = None  # The group to which the next three fields refer.
+        self.target_gid: GroupId | None = None  # The group to which the next three fields refer.
         self.too_old = False  # Whether any member was too stale.
         self.tried_before = 0  # Attempts before that, in which no member reported an age.
         self.age_ms = UNKNOWN_AGE_MS  # The lowest age that a member reported.
 
     @property
-    def trouble(self) -> TooStale | None:
+    def failure(self) -> TooStale | None:
         """The `TooStale` error if a member was too stale for this read, and None otherwise."""
         if not self.too_old:
             return None
@@ -89,8 +89,8 @@ class ReplicaLink(Link[ReadPending]):
         self._passed_over: dict[Address, float] = {}  # Until when each member is skipped.
 
     def put(self, pending: ReadPending) -> None:
-        if pending.asked_of != self.gid:  # The ages of another group's members are irrelevant.
-            pending.asked_of, pending.too_old, pending.age_ms = self.gid, False, UNKNOWN_AGE_MS
+        if pending.target_gid != self.gid:  # The ages of another group's members are irrelevant.
+            pending.target_gid, pending.too_old, pending.age_ms = self.gid, False, UNKNOWN_AGE_MS
         super().put(pending)
 
     def members_are(self, members: Sequence[Address], config_number: int) -> None:
@@ -198,48 +198,50 @@ class ReplicaLink(Link[ReadPending]):
                     self._router.denied(pending, error)
                 return
             # For example, an older node without this method.
-            self._in_vain(to, batch, str(refusal))
+            self._retry_elsewhere(to, batch, str(refusal))
         except (Unreachable, Unknown, BadFrame) as error:
-            self._in_vain(to, batch, str(error) or "request timed out")
+            self._retry_elsewhere(to, batch, str(error) or "request timed out")
         else:
             self._on_reply(to, batch, reply)
 
     def _on_reply(self, to: Address, batch: list[ReadPending], reply: ReadReply) -> None:
         self._heard = True
         if reply.status is Status.BUSY:
-            self.trouble = f"{to}: too many operations in flight"
+            self.failure = f"{to}: too many operations in flight"
             self._again(batch)
             self._wait(RETRY_SECONDS)
             return
         if reply.status is not Status.ANSWERED:
-            self._in_vain(to, batch, f"hosts no replica of group {self.gid}")
+            self._retry_elsewhere(to, batch, f"hosts no replica of group {self.gid}")
             return
         again: list[ReadPending] = []
-        in_vain: list[ReadPending] = []
+        member_failed: list[ReadPending] = []
         for pending, result in zip(batch, reply.results, strict=True):
             if isinstance(result, ServedRow):
                 if pending.marks is not None:
                     pending.marks.note(pending.shard, result.epoch, reply.applied)
                 self._answered(self.gid, pending, result.row)
             elif isinstance(result, Refusal):
-                if result.trouble is ReadFailureReason.REPLY_FULL:
+                if result.failure is ReadFailureReason.REPLY_FULL:
                     again.append(pending)
                     continue
                 pending.age_ms = min(pending.age_ms, result.age_ms)
-                if result.trouble is ReadFailureReason.TOO_OLD and not pending.too_old:
+                if result.failure is ReadFailureReason.TOO_OLD and not pending.too_old:
                     pending.too_old, pending.tried_before = True, pending.tried
-                in_vain.append(pending)
+                member_failed.append(pending)
             elif not isinstance(result, Denied) and self._is_behind(pending, result):
-                in_vain.append(pending)
+                member_failed.append(pending)
             else:
                 self._answered(self.gid, pending, result)
         self._again(again)
-        if in_vain:
-            self._in_vain(to, in_vain, f"this replica of group {self.gid} is behind its leader")
+        if member_failed:
+            self._retry_elsewhere(
+                to, member_failed, f"this replica of group {self.gid} is behind its leader"
+            )
         else:
             self._passed_over.pop(to, None)
             self._backoff.reset()
-            self._trouble = ""
+            self._failure = ""
 
     def _is_behind(self, pending: ReadPending, answer: Answer) -> bool:
         """Return whether WRONG_GROUP may only mean that this replica is lagging.
@@ -255,9 +257,9 @@ class ReplicaLink(Link[ReadPending]):
             and pending.tried < len(self._members)
         )
 
-    def _in_vain(self, to: Address, batch: Sequence[ReadPending], trouble: str) -> None:
+    def _retry_elsewhere(self, to: Address, batch: Sequence[ReadPending], failure: str) -> None:
         """Retry reads on the other members after this member has failed them."""
-        self.trouble = with_address(to, trouble)
+        self.failure = with_address(to, failure)
         self._passed_over[to] = self._loop.time() + PASSED_OVER_SECONDS
         most = max(len(self._members), 1)
         went_round = False
@@ -265,7 +267,7 @@ class ReplicaLink(Link[ReadPending]):
         for pending in batch:
             pending.tried += 1
             went_round = went_round or pending.tried % most == 0
-            error = pending.trouble
+            error = pending.failure
             if error is not None and pending.tried - pending.tried_before >= _ROUNDS_MAX * most:
                 self._router.failed(pending, error)
             else:
@@ -301,9 +303,9 @@ class ReplicaLinks:
             link.members_are(*self._members(gid))
         link.put(pending)
 
-    def trouble(self, gid: GroupId) -> str:
+    def failure(self, gid: GroupId) -> str:
         """Return the latest failure of a group's link, or ""."""
-        return self._links[gid].trouble if gid in self._links else ""
+        return self._links[gid].failure if gid in self._links else ""
 
     def adopt(self) -> None:
         """Update the members of every link from a new view."""

@@ -10,7 +10,7 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from shardkv.client.engine.operation import Pending
 from shardkv.client.txn.transaction import TransactionPending
-from shardkv.client.txn.ttl_client import ProlongPending
+from shardkv.client.txn.ttl_client import RenewalPending
 from shardkv.protocol.commands import BatchWrite, Op
 
 NAME: Final = "shardkv"
@@ -60,6 +60,6 @@ def _name_of(pending: Pending) -> str:
             return "txn"
         (write,) = pending.writes  # A write with a TTL is sent as a transaction.
         return _OPERATIONS[write.op] if isinstance(write, BatchWrite) else "add"
-    if isinstance(pending, ProlongPending):
+    if isinstance(pending, RenewalPending):
         return "renew" if pending.op is None else "expire"
     return "get" if pending.op is None else _OPERATIONS[pending.op]

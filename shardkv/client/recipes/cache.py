@@ -58,7 +58,7 @@ class _Read:
     until: float
     ended: asyncio.Event
     row: Row | None = None
-    is_spoiled: bool = False
+    is_invalidated: bool = False
 
 
 class Cache:
@@ -187,20 +187,20 @@ class Cache:
     async def read(self, name: bytes, timeout: float | None) -> Row:
         """Read a key from the store. Concurrent callers for the same key share one read."""
         self.misses += 1
-        trials, called = self._clerk.trials(timeout), self._clerk.clock()
-        while trials.left > 0:
+        retry_policy, called = self._clerk.retry_policy(timeout), self._clerk.clock()
+        while retry_policy.left > 0:
             if not self._is_live:
                 try:
-                    async with asyncio.timeout(trials.left):
+                    async with asyncio.timeout(retry_policy.left):
                         await self._start()
                 except TimeoutError:
                     break
             read = self._reads.get(name)
             if read is None:
-                return await self._reload(name, trials.left)
-            is_good = not read.is_spoiled and called <= read.until
+                return await self._reload(name, retry_policy.left)
+            is_good = not read.is_invalidated and called <= read.until
             with suppress(TimeoutError):
-                async with asyncio.timeout(trials.left):
+                async with asyncio.timeout(retry_policy.left):
                     await read.ended.wait()
             if is_good and read.row is not None:  # Otherwise this caller does its own read.
                 return read.row
@@ -215,7 +215,7 @@ class Cache:
         finally:
             del self._reads[name]
             read.ended.set()
-        if not read.is_spoiled and self._is_live and self._watch.knows(name, row.version):
+        if not read.is_invalidated and self._is_live and self._watch.knows(name, row.version):
             self._keep(name, _Entry(row, until, ENTRY_BYTES + len(name) + len(row.value or b"")))
         return row
 
@@ -240,7 +240,7 @@ class Cache:
     def _written(self, name: bytes) -> None:
         self._drop(name)
         if name in self._reads:
-            self._reads[name].is_spoiled = True
+            self._reads[name].is_invalidated = True
 
     async def _follow(self, watch: Watch) -> None:
         try:

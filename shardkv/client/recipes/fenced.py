@@ -55,9 +55,11 @@ class Fenced:
             LockLost: The lock is no longer held. Nothing was written.
         """
         self.check()
-        asked = (Version(self.claim, self.token), *listed(checks, "checks"))
+        all_checks = (Version(self.claim, self.token), *listed(checks, "checks"))
         try:
-            return await self._clerk.txn_at(self.claim, asked, listed(writes, "writes"), timeout)
+            return await self._clerk.txn_at(
+                self.claim, all_checks, listed(writes, "writes"), timeout
+            )
         except CheckFailed as error:
             if error.check == 0:
                 self.lose()
@@ -172,7 +174,7 @@ class _FencedClerk:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._clerk, name)
 
-    async def put_newly(
+    async def put_with_ttl_format(
         self, key: bytes, value: bytes, if_version: Token | None, timeout: float | None
     ) -> Token:
         done = await self.txn((), (PutHead(key, value, if_version),), timeout=timeout)

@@ -436,7 +436,7 @@ class FileWriter:
         self._failure: BaseException | None = None
         self._ttl = WRITING_SECONDS
         self._renewing: asyncio.Task[None] | None = None
-        self._living = asyncio.Lock()  # Held while the TTLs of the chunks are being changed.
+        self._ttl_lock = asyncio.Lock()  # Held while the TTLs of the chunks are being changed.
         self._closed = False
 
     def named(self, once: IdempotencyKey) -> None:
@@ -608,7 +608,7 @@ class FileWriter:
         doubles = True  # A restricted user cannot change a chunk's TTL, and can only renew it.
         while True:
             await asyncio.sleep(self._ttl / 4)
-            async with self._living:
+            async with self._ttl_lock:
                 with contextlib.suppress(ShardKVError):  # Step w3 detects expired chunks.
                     doubles = doubles and await self._live_longer()
                     if not doubles:
@@ -625,7 +625,7 @@ class FileWriter:
         return True
 
     async def _live(self, ms: int | None) -> int:
-        """Set the TTL of all uploaded chunks (see `give_life`), and return how many are gone."""
+        """Set the TTL of all uploaded chunks (see `set_ttls`), and return how many are gone."""
         gone = 0
         for begin in range(0, len(self._versions), STAY_AT_ONCE):
             some = self._versions[begin : begin + STAY_AT_ONCE]
@@ -635,7 +635,7 @@ class FileWriter:
                 if version
             }
             if keys:
-                gone += len(await self._store.give_life(keys, ms, timeout=self._seconds))
+                gone += len(await self._store.set_ttls(keys, ms, timeout=self._seconds))
             if ms == 0:
                 await self._touch()
         return gone
@@ -668,7 +668,7 @@ class FileWriter:
         if self._renewing is not None:
             # From here on, chunks must only become permanent. Wait for any renewal in flight,
             # because one that is applied after w3 would give them a TTL again.
-            async with self._living:
+            async with self._ttl_lock:
                 self._renewing.cancel()
             await asyncio.gather(self._renewing, return_exceptions=True)
         await self._touch()
@@ -703,18 +703,18 @@ class FileWriter:
         """
         if self.expect is not None:
             await self.expect()
-        asked: list[Version] = [*checks]
+        all_checks: list[Version] = [*checks]
         writes: list[Put] = [PutHead(self.key, head.encode())]
         if self._note is not None:
-            asked.append(Version(self._note, 0))
+            all_checks.append(Version(self._note, 0))
             said = IdempotencyRecord(head.digest, head.size).encode()
             writes.append(Put(self._note, said, ttl=NOTE_SECONDS))
         if self._wanted is not None:
-            asked.append(Version(self.key, self._wanted))
+            all_checks.append(Version(self.key, self._wanted))
         try:
-            done = await self._store.txn(asked, writes, timeout=self._seconds)
+            done = await self._store.txn(all_checks, writes, timeout=self._seconds)
         except CheckFailed as error:
-            failed = asked[error.check].key
+            failed = all_checks[error.check].key
             if failed == self._note:
                 raise RequestNameReused from None
             if failed == self.key:
@@ -764,7 +764,9 @@ class FileWriter:
                     return await self._put_head(head, ())
                 if self.expect is not None:
                     await self.expect()
-                return await self._store.put_newly(self.key, value, self._wanted, self._seconds)
+                return await self._store.put_with_ttl_format(
+                    self.key, value, self._wanted, self._seconds
+                )
             except VersionMismatch as error:
                 self._wanted = await self._want_instead(error.version)
 
@@ -945,7 +947,7 @@ class FileReader:
             for begin in range(0, self._head.chunks, STAY_AT_ONCE):
                 numbers = range(begin, min(begin + STAY_AT_ONCE, self._head.chunks))
                 keys = {chunk_key(self._head.id, number): RowVersion(0) for number in numbers}
-                await store.give_life(keys, None, timeout=self._seconds)
+                await store.set_ttls(keys, None, timeout=self._seconds)
         except ShardKVError as error:
             log.debug("failed to renew the old content of an open file, will retry: %s", error)
 

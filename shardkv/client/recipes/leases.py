@@ -29,7 +29,7 @@ from shardkv.errors import (
     ShardKVError,
     VersionMismatch,
 )
-from shardkv.limits import PROLONG_KEYS_MAX
+from shardkv.limits import RENEW_KEYS_MAX
 from shardkv.types import Version
 
 if TYPE_CHECKING:
@@ -78,14 +78,16 @@ class HeldKeys:
         """Record a write, keeping the higher version if two writes ran concurrently."""
         self.versions[key] = max(version, self.versions.get(key, version))
 
-    def lost(self, asked: Mapping[bytes, Version], gone: Iterable[bytes]) -> list[bytes]:
+    def lost(self, renewed: Mapping[bytes, Version], gone: Iterable[bytes]) -> list[bytes]:
         """Remove and return the lost keys among those that a renewal reported as `gone`.
 
         A key is not lost if the lease itself is writing it, or has written it since the renewal was
-        sent with the versions in `asked`.
+        sent with the versions in `renewed`.
         """
         found = [
-            key for key in gone if self.versions.get(key) == asked[key] and key not in self._writing
+            key
+            for key in gone
+            if self.versions.get(key) == renewed[key] and key not in self._writing
         ]
         for key in found:
             del self.versions[key]
@@ -94,13 +96,13 @@ class HeldKeys:
     def renewals(
         self, shard_of: Callable[[bytes], ShardId]
     ) -> dict[tuple[ShardId, int], dict[bytes, Version]]:
-        """Group the keys by shard into renewal commands of at most `PROLONG_KEYS_MAX` keys."""
+        """Group the keys by shard into renewal commands of at most `RENEW_KEYS_MAX` keys."""
         found: dict[tuple[ShardId, int], dict[bytes, Version]] = {}
         counts: dict[ShardId, int] = {}
         for key, version in self.versions.items():
             shard = shard_of(key)
             count = counts[shard] = counts.get(shard, 0) + 1
-            found.setdefault((shard, (count - 1) // PROLONG_KEYS_MAX), {})[key] = version
+            found.setdefault((shard, (count - 1) // RENEW_KEYS_MAX), {})[key] = version
         return found
 
 
@@ -209,14 +211,14 @@ class Lease:
                 under_way = self._under_way.get(place)
                 if under_way is None or under_way.done():  # A slow shard does not delay the others.
                     work = start_background_task(
-                        self._prolong(keys),
+                        self._renew_ttls(keys),
                         "lease renewal failed; some keys of the lease may expire",
                     )
                     self._under_way[place] = work
 
-    async def _prolong(self, keys: dict[bytes, Version]) -> None:
+    async def _renew_ttls(self, keys: dict[bytes, Version]) -> None:
         try:
-            gone = await self._clerk.prolong(keys, self._ttl)
+            gone = await self._clerk.renew_ttls(keys, self._ttl)
         except (NotAllowed, IncompatibleCluster) as error:
             # Renewals continue, so the keys survive if the permission is restored in time.
             log.warning("%d keys of a lease cannot be renewed: %s", len(keys), error)

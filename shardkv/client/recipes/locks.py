@@ -204,7 +204,7 @@ class Lock:
         while True:
             failure = None
             try:
-                claim, standing = await self._claim(until)
+                claim, queue_status = await self._claim(until)
             except ShardKVError as error:
                 if not error.retriable and not isinstance(error, _UNKNOWN):
                     raise
@@ -221,7 +221,7 @@ class Lock:
                     has_warned = True
                 await asyncio.sleep(backoff.next())
                 continue
-            found = await self._waited(claim, standing, until)
+            found = await self._waited(claim, queue_status, until)
             if found is True:
                 return Held(self._clerk, claim)
             await claim.give_up()
@@ -231,22 +231,22 @@ class Lock:
             # for a whole TTL. Queue again.
 
     async def _waited(
-        self, claim: "Claim", standing: Awaitable[QueueStatus], until: float
+        self, claim: "Claim", queue_status: Awaitable[QueueStatus], until: float
     ) -> bool | BaseException:
         """Return True when the claim is first, False if it is gone, or the exception raised."""
         try:
-            async with asyncio.timeout(None) as patience:
-                claim.ends_with(patience)
-                if await self._wait_until_first(claim, standing, until):
+            async with asyncio.timeout(None) as wait_timeout:
+                claim.ends_with(wait_timeout)
+                if await self._wait_until_first(claim, queue_status, until):
                     return True
                 return await self._comes_first(claim, until)
         except (Exception, asyncio.CancelledError) as error:
-            return False if isinstance(error, TimeoutError) and patience.expired() else error
+            return False if isinstance(error, TimeoutError) and wait_timeout.expired() else error
         finally:
             claim.ends_with(None)
 
     async def _wait_until_first(
-        self, claim: "Claim", standing: Awaitable[QueueStatus], until: float
+        self, claim: "Claim", queue_status: Awaitable[QueueStatus], until: float
     ) -> bool:
         """Long-poll the leader until the claim is first.
 
@@ -255,7 +255,7 @@ class Lock:
         """
         is_first_question = True
         while True:
-            found = await standing
+            found = await queue_status
             if found is QueueStatus.FIRST:
                 return await claim.is_surely_there()
             if found is not QueueStatus.BEHIND and is_first_question:
@@ -265,7 +265,9 @@ class Lock:
             ):
                 return False
             is_first_question = False
-            standing = self._clerk.standing(self._place, claim.key, until - self._loop.time())
+            queue_status = self._clerk.queue_status(
+                self._place, claim.key, until - self._loop.time()
+            )
 
     async def _claim(self, until: float) -> tuple["Claim", Awaitable[QueueStatus]]:
         """Put a claim, and query its position in the queue in parallel."""
@@ -277,7 +279,7 @@ class Lock:
         )
         # This query does not wait for other claims, because if the leader is unresponsive, the put
         # will soon find the next one.
-        standing = asyncio.ensure_future(self._clerk.standing(self._place, key, 0.0))
+        queue_status = asyncio.ensure_future(self._clerk.queue_status(self._place, key, 0.0))
         failure: ShardKVError | asyncio.CancelledError
         token: Token | None = None
         try:
@@ -285,10 +287,10 @@ class Lock:
         except (*_UNKNOWN, asyncio.CancelledError) as error:
             failure = error
         else:
-            return Claim(self._clerk, key, token, self._ttl, sent), standing
+            return Claim(self._clerk, key, token, self._ttl, sent), queue_status
         finally:
             if token is None:
-                standing.cancel()
+                queue_status.cancel()
         await _begun(self._withdraw(putting, key))
         raise failure
 
@@ -367,8 +369,8 @@ class Claim:
         self.lost = asyncio.Event()
         self._clerk = clerk
         self._ttl = ttl
-        self._tenure = ClaimValidity(ttl, sent)
-        self._patience: asyncio.Timeout | None = None
+        self._validity = ClaimValidity(ttl, sent)
+        self._wait_timeout: asyncio.Timeout | None = None
         self._renewing = start_background_task(
             self._renew(), "lock renewal failed; the lock will be lost"
         )
@@ -376,34 +378,34 @@ class Claim:
 
     @property
     def is_sure(self) -> bool:
-        return self._tenure.is_sure(self._clerk.clock())
+        return self._validity.is_sure(self._clerk.clock())
 
     @property
     def sure_until(self) -> float:
-        return self._tenure.sure_until
+        return self._validity.sure_until
 
     def check(self) -> None:
         """Raise `LockLost` if the claim is lost."""
-        if self._tenure.is_lost(self._clerk.clock()):
+        if self._validity.is_lost(self._clerk.clock()):
             self.lose()
         if self.lost.is_set():
             raise LockLost
 
     def lose(self) -> None:
         """Mark the claim as lost, and interrupt the wait for the lock."""
-        self._tenure.lose()
+        self._validity.lose()
         self.lost.set()
-        if self._patience is not None:
-            self._patience.reschedule(asyncio.get_running_loop().time())
-            self._patience = None
+        if self._wait_timeout is not None:
+            self._wait_timeout.reschedule(asyncio.get_running_loop().time())
+            self._wait_timeout = None
 
-    def ends_with(self, patience: asyncio.Timeout | None) -> None:
+    def ends_with(self, wait_timeout: asyncio.Timeout | None) -> None:
         """Expire this timeout when the claim is lost.
 
         Otherwise the client would keep waiting for a turn that never comes, while other clients
         queue ahead of it.
         """
-        self._patience = patience
+        self._wait_timeout = wait_timeout
 
     async def is_surely_there(self) -> bool:
         """Renew the claim until it is certainly valid, and return False if it is lost.
@@ -411,7 +413,7 @@ class Claim:
         A lock is handed to the caller only when its holder is sure of it.
         """
         while not self.is_sure and not self.lost.is_set():
-            await self._prolong(self._ttl / RENEWALS)
+            await self._renew_claim(self._ttl / RENEWALS)
             if not self.is_sure:
                 # The renewal may have been rejected immediately.
                 await asyncio.sleep(AGAIN_SECONDS)
@@ -420,27 +422,29 @@ class Claim:
     async def _renew(self) -> None:
         """Start each renewal on schedule, even if earlier ones are pending, and detect loss."""
         clock, period = self._clerk.clock, min(self._ttl / RENEWALS, RENEW_SECONDS_MAX)
-        asked = self._tenure.sent
+        sent_at = self._validity.sent
         while not self.lost.is_set():
-            is_answered = self._tenure.sent >= asked
-            due = asked + (period if is_answered else period / TRIES)
+            is_answered = self._validity.sent >= sent_at
+            due = sent_at + (period if is_answered else period / TRIES)
             # Wake up every second, because timers stop while the machine is suspended.
-            pause = min(due - clock(), self._tenure.left(clock()), LOST_SECONDS)
+            pause = min(due - clock(), self._validity.left(clock()), LOST_SECONDS)
             if pause > 0:
                 await asyncio.sleep(pause)
-            if self._tenure.is_lost(clock()):
+            if self._validity.is_lost(clock()):
                 self.lose()
             elif clock() >= due:
-                asked = clock()
-                asking = start_background_task(self._prolong(2 * period), "failed to renew a lock")
+                sent_at = clock()
+                asking = start_background_task(
+                    self._renew_claim(2 * period), "failed to renew a lock"
+                )
                 self._asking.add(asking)
                 asking.add_done_callback(self._asking.discard)
 
-    async def _prolong(self, seconds: float) -> None:
+    async def _renew_claim(self, seconds: float) -> None:
         """Renew the claim, retrying for up to `seconds`."""
         clock, sent = self._clerk.clock, self._clerk.clock()
         try:
-            gone = await self._clerk.prolong({self.key: self.token}, seconds)
+            gone = await self._clerk.renew_ttls({self.key: self.token}, seconds)
         except Closed:
             self.lose()
         except IncompatibleCluster as error:
@@ -451,7 +455,7 @@ class Claim:
         else:
             if gone:
                 self.lose()
-            self._tenure.renewed(sent, clock())
+            self._validity.renewed(sent, clock())
 
     async def give_up(self) -> None:
         """Leave the queue. If the delete fails, the claim expires."""
@@ -575,14 +579,14 @@ class _GuardedTask:
     def __init__(self, held: Held, task: "asyncio.Task[Any]") -> None:
         self._task = task
         self._cancelling = task.cancelling()
-        self._struck = False
+        self._did_cancel = False
         self._waiting = start_background_task(
             self._wait(held), "lock monitoring failed; a lost lock will not be reported"
         )
 
     async def _wait(self, held: Held) -> None:
         await held.lost.wait()
-        self._struck = self._task.cancel()
+        self._did_cancel = self._task.cancel()
 
     @property
     def is_over(self) -> bool:
@@ -595,7 +599,7 @@ class _GuardedTask:
     def end(self, kind: type[BaseException] | None) -> bool:
         """End the block in the current task, and return whether this guard cancelled it."""
         self._waiting.cancel()
-        if not self._struck or self._task is not asyncio.current_task():
+        if not self._did_cancel or self._task is not asyncio.current_task():
             return False
         return self._task.uncancel() <= self._cancelling and kind is asyncio.CancelledError
 
@@ -678,14 +682,14 @@ class BlockingLock:
             asking: Returns the store's `LoopCaller`, which changes after a fork.
         """
         self._make, self._asking = make, asking
-        self._ask = self._asked = asking()
+        self._ask = self._bound_ask = asking()
         self._lock = make()
         self._telling: asyncio.Task[None] | None = None
 
     def __enter__(self) -> BlockingHeld:
         found: list[BlockingHeld] = []
-        if (ask := self._asking()) != self._asked:  # The process has forked since.
-            self._ask = self._asked = ask
+        if (ask := self._asking()) != self._bound_ask:  # The process has forked since.
+            self._ask = self._bound_ask = ask
             self._lock = self._make()
         block = Block(threading.current_thread(), sys._getframe(1))
         own = self._lock.own(block)

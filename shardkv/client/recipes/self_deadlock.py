@@ -97,9 +97,9 @@ class Block:
             LockTimeout: This block was not left within `REFUSE_SECONDS`.
         """
         try:
-            async with asyncio.timeout(None) as patience:
+            async with asyncio.timeout(None) as wait_timeout:
                 watching = start_background_task(
-                    self._watch(patience),
+                    self._watch(wait_timeout),
                     "deadlock detection failed; a holder that waits for its own lock will not "
                     "be reported",
                 )
@@ -108,17 +108,17 @@ class Block:
                 finally:
                     watching.cancel()
         except TimeoutError:
-            if not patience.expired():
+            if not wait_timeout.expired():
                 raise
             raise _refusal(self, "may") from None
 
-    async def _watch(self, patience: asyncio.Timeout) -> None:
+    async def _watch(self, wait_timeout: asyncio.Timeout) -> None:
         await asyncio.sleep(WARN_SECONDS)
         if self._is_held:
             log.warning("%s", _refusal(self, "may"))
         await asyncio.sleep(REFUSE_SECONDS - WARN_SECONDS)
         if self._is_held:
-            patience.reschedule(asyncio.get_running_loop().time())
+            wait_timeout.reschedule(asyncio.get_running_loop().time())
 
     @property
     def _is_held(self) -> bool:

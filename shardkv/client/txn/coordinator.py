@@ -237,7 +237,7 @@ class Coordinator:
         self._alone = False  # Whether the `Commit` may contain only the home shard's own part.
         self._in_pieces = False  # Whether it may contain no part at all (`large.py`).
         self._attempts = 0
-        self._trouble = "no node responded"
+        self._failure = "no node responded"
 
     @property
     def wanted(self) -> tuple[bytes, ...]:
@@ -265,7 +265,7 @@ class Coordinator:
             if self._clock() < self.deadline:
                 yield Pause(self._pause())
             if self._clock() >= self.deadline:
-                yield ReportResult(Unavailable(f"{self._trouble}: nothing was done"))
+                yield ReportResult(Unavailable(f"{self._failure}: nothing was done"))
                 return
 
     def _pause(self) -> float:
@@ -347,7 +347,7 @@ class Coordinator:
                     f"shards belong to groups {here} and {there} (cross-group transactions are "
                     f"not available yet: {why})",
                 )
-        self._trouble = why  # The shards are now in one group, which the next attempt will find.
+        self._failure = why  # The shards are now in one group, which the next attempt will find.
         return None
 
     def _check_prepared(
@@ -368,12 +368,12 @@ class Coordinator:
         if reply is None:
             return None  # The caller has already been given an error.
         if isinstance(reply, Unavailable | OutcomeUnknown):
-            self._trouble = _text(reply)
+            self._failure = _text(reply)
             return None
         if isinstance(reply, ShardKVError):
             return reply
         if reply.code in _NOT_NOW:
-            self._trouble = "the transaction's shards moved during the attempt"
+            self._failure = "the transaction's shards moved during the attempt"
             return None
         if reply.code in _TAKEN:
             keys = [
@@ -382,7 +382,7 @@ class Coordinator:
                 for each in (*share.part.checks, *share.part.writes)
             ]
             shown = ", ".join([repr(key)[1:] for key in keys[:3]])
-            self._trouble = f"another transaction held {shown}{' ...' * (len(keys) > 3)}"
+            self._failure = f"another transaction held {shown}{' ...' * (len(keys) > 3)}"
             return None
         shard = shares[0].part.shard if shares else self._home
         return error_of(refusal(shares, reply), shard=shard, group=NO_GROUP)
@@ -398,11 +398,11 @@ class Coordinator:
         parts = tuple([share.part for share in here])
         others = tuple(sorted({share.part.shard for share in away}))
         commit = Decide(number, parts, others, self._left)
-        reply = yield from self._patiently(commit)
+        reply = yield from self._await_home(commit)
         done = isinstance(reply, Answer) and reply.code is Code.OK
         if not isinstance(reply, Answer) or reply.code not in _DECIDED:  # W1, W3
             self._alone = True
-            settled = yield from self._patiently(QueryOutcome(number, self._left))
+            settled = yield from self._await_home(QueryOutcome(number, self._left))
             if not isinstance(settled, Answer) or settled.code is not Code.OK:
                 yield Release(number)
                 if isinstance(settled, Answer) and settled.code is Code.GONE:
@@ -429,7 +429,7 @@ class Coordinator:
         tally.note(here, reply.facts)
         return tally.done
 
-    def _patiently(self, question: Decide | QueryOutcome) -> "Generator[Step, Any, Reply | None]":
+    def _await_home(self, question: Decide | QueryOutcome) -> "Generator[Step, Any, Reply | None]":
         """Wait for the home shard's response, continuing after the caller's deadline (W2)."""
         reply: Reply | None = yield question
         if reply is None:

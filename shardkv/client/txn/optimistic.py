@@ -222,10 +222,10 @@ async def transact(
     clerk: "Clerk", function: Callable[[Transaction], Awaitable[T]], timeout: float | None
 ) -> T:
     """Run the function until it commits without a conflict. See `Clerk.transact`."""
-    trials = clerk.trials(timeout)
+    retry_policy = clerk.retry_policy(timeout)
     try:
         while True:
-            transaction = Transaction(lambda key: clerk.get_row(key, timeout=trials.left))
+            transaction = Transaction(lambda key: clerk.get_row(key, timeout=retry_policy.left))
             notes, failure = transaction.notes, None
             try:
                 result = await _running(function(transaction))
@@ -236,13 +236,13 @@ async def transact(
             finally:
                 notes.end()
             question = build_commit(notes, failure)
-            if question is None or await try_commit(clerk, question, trials):
+            if question is None or await try_commit(clerk, question, retry_policy):
                 if failure is not None:
                     raise failure
                 return result
-            await next_turn(clerk, notes.keys, trials)
+            await next_turn(clerk, notes.keys, retry_policy)
     finally:
-        clerk.turns.leave(trials.turn)
+        clerk.turns.leave(retry_policy.turn)
 
 
 def _running(given: Awaitable[T]) -> Awaitable[T]:
@@ -266,45 +266,49 @@ def build_commit(notes: ReadWriteSet, failure: Exception | None) -> Question | N
     return notes.checks, writes
 
 
-async def try_commit(clerk: "Clerk", question: Question, trials: RetryPolicy) -> bool:
+async def try_commit(clerk: "Clerk", question: Question, retry_policy: RetryPolicy) -> bool:
     """Try to commit an attempt, and return whether it succeeded.
 
     An attempt without a turn yields to local transactions that have queued for its keys.
     """
     checks, writes = question
-    if not trials.turn and clerk.turns.is_wanted([_name(each.key) for each in (*checks, *writes)]):
+    if not retry_policy.turn and clerk.turns.is_wanted(
+        [_name(each.key) for each in (*checks, *writes)]
+    ):
         return False
     try:
-        await clerk.txn(checks, writes, timeout=trials.left)
+        await clerk.txn(checks, writes, timeout=retry_policy.left)
     except CheckFailed:
         return False
     return True
 
 
-async def next_turn(clerk: "Clerk", keys: Sequence[bytes], trials: RetryPolicy) -> None:
+async def next_turn(clerk: "Clerk", keys: Sequence[bytes], retry_policy: RetryPolicy) -> None:
     """After a conflict, wait until the function may run again with a turn on its keys.
 
     Raises:
         Unavailable: The deadline has passed.
     """
-    seconds = trials.pause()
-    if trials.turn and set(keys) <= set(trials.turn):  # The conflict was with another client.
+    seconds = retry_policy.pause()
+    if retry_policy.turn and set(keys) <= set(
+        retry_policy.turn
+    ):  # The conflict was with another client.
         await asyncio.sleep(seconds)
         return
-    clerk.turns.leave(trials.turn)
-    trials.turn = ()
+    clerk.turns.leave(retry_policy.turn)
+    retry_policy.turn = ()
     try:
-        async with asyncio.timeout(trials.left):
-            trials.turn = await clerk.turns.enter(keys)
+        async with asyncio.timeout(retry_policy.left):
+            retry_policy.turn = await clerk.turns.enter(keys)
     except TimeoutError:
         raise Unavailable(
             "timed out waiting behind other transactions on the same keys: nothing was done"
         ) from None
 
 
-async def leave_turn(clerk: "Clerk", trials: RetryPolicy) -> None:
+async def leave_turn(clerk: "Clerk", retry_policy: RetryPolicy) -> None:
     """Release the turn of a function that runs in another thread."""
-    clerk.turns.leave(trials.turn)
+    clerk.turns.leave(retry_policy.turn)
 
 
 def _name(key: bytes | str) -> bytes:

@@ -76,7 +76,7 @@ CALL_SECONDS: Final = 1.0
 READS_AT_ONCE: Final = 32
 LOST_MAX: Final = 2
 """Number of failed validations after which a snapshot locks its keys first."""
-_IN_VAIN: Final = (CheckFailed, OutcomeUnknown, SessionError)
+_RETRIABLE_ERRORS: Final = (CheckFailed, OutcomeUnknown, SessionError)
 """Errors after which a snapshot is retried. It writes nothing, so unknown outcomes are harmless."""
 
 
@@ -88,35 +88,39 @@ async def snapshot(
     timeout: float | None,
 ) -> Sequence[Row]:
     """Implement `Clerk.snapshot`. `operations` and `transactions` are engines of `clerk`."""
-    trials, lost = clerk.trials(timeout), 0
-    network, routing = operations.network, await operations.routing(trials.left)
+    retry_policy, lost = clerk.retry_policy(timeout), 0
+    network, routing = operations.network, await operations.routing(retry_policy.left)
     loop = asyncio.get_running_loop()
     while True:
-        together = await read_together(network, routing, keys, loop.time() + trials.left)
+        together = await read_together(network, routing, keys, loop.time() + retry_policy.left)
         if isinstance(together, list):
             _expect_no_file(keys, together)
             return together
-        rows = await _read_all(clerk, keys, trials)
+        rows = await _read_all(clerk, keys, retry_policy)
         if len(keys) == 1:
             return rows
-        with suppress(*_IN_VAIN):
+        with suppress(*_RETRIABLE_ERRORS):
             if together is IncompleteReason.APART and lost >= LOST_MAX:
-                read = partial(_read_all, clerk, keys, trials)
-                return await transactions.snapshot(keys, rows, read, loop.time() + trials.left)
+                read = partial(_read_all, clerk, keys, retry_policy)
+                return await transactions.snapshot(
+                    keys, rows, read, loop.time() + retry_policy.left
+                )
             if together is IncompleteReason.APART:
                 lost += 1
                 checks = [Version(key, row.version) for key, row in zip(keys, rows, strict=True)]
-                await clerk.txn(checks, timeout=trials.left)
+                await clerk.txn(checks, timeout=retry_policy.left)
                 return rows
-        await asyncio.sleep(trials.pause())
+        await asyncio.sleep(retry_policy.pause())
 
 
-async def _read_all(clerk: "Clerk", keys: Sequence[bytes], trials: RetryPolicy) -> list[Row]:
+async def _read_all(clerk: "Clerk", keys: Sequence[bytes], retry_policy: RetryPolicy) -> list[Row]:
     """Read the keys a few at a time, so that memory use stays within the snapshot size limit."""
     found: list[Row] = []
     for at in range(0, len(keys), READS_AT_ONCE):
         some = keys[at : at + READS_AT_ONCE]
-        found += await asyncio.gather(*[clerk.get_row(key, timeout=trials.left) for key in some])
+        found += await asyncio.gather(
+            *[clerk.get_row(key, timeout=retry_policy.left) for key in some]
+        )
         size = sum(len(row.value or b"") for row in found)
         if size > SNAPSHOT_BYTES_MAX:
             raise InvalidArgument(

@@ -226,11 +226,11 @@ class ControlPending(Pending):
 class CommitPending(ControlPending):
     """The `Commit` of a cross-group transaction. It stays in flight after a step times out."""
 
-    __slots__ = ("impatient",)
+    __slots__ = ("on_timeout",)
 
     def __init__(self, future: "asyncio.Future[Any]", command: Commit) -> None:
         super().__init__(future, command)
-        self.impatient: Callable[[], None] | None = None  # Called when the step times out.
+        self.on_timeout: Callable[[], None] | None = None  # Called when the step times out.
 
 
 class FinishPending(ControlPending):

@@ -23,7 +23,7 @@ from labrpc.errors import Refused
 from labrpc.transport import Address
 from shardctrler.rejections import is_rejection
 from shardkv.client.engine.leader_link import FRAME_OPERATIONS, LeaderLink, reveals_state
-from shardkv.client.engine.link import TROUBLE_SECONDS
+from shardkv.client.engine.link import FAILURE_MEMORY_SECONDS
 from shardkv.client.engine.operation import Pending
 from shardkv.client.txn.transaction import CommitPending, FinishPending, shards_of
 from shardkv.limits import RETRY_SECONDS
@@ -44,7 +44,7 @@ class TransactionLink(LeaderLink):
         super().__init__(*args, **more)
         self.method = method
         self.held_up = ""
-        """Why the group rejects all such frames. Unlike `trouble`, redirects do not change it."""
+        """Why the group rejects all such frames. Unlike `failure`, redirects do not change it."""
         self.takes = False
         """Whether the group has accepted such a frame."""
         self._held_up_at = 0.0
@@ -52,7 +52,7 @@ class TransactionLink(LeaderLink):
     @property
     def recently_held_up(self) -> str:
         """`held_up` if it is recent enough to explain a timeout, and "" otherwise."""
-        return self.held_up if self._loop.time() - self._held_up_at < TROUBLE_SECONDS else ""
+        return self.held_up if self._loop.time() - self._held_up_at < FAILURE_MEMORY_SECONDS else ""
 
     def _may_pipeline(self) -> bool:
         """Pipeline eagerly, so that operations which others wait for are not queued."""
@@ -70,15 +70,15 @@ class TransactionLink(LeaderLink):
     def _on_refused(self, to: Address, batch: list[Pending], refusal: Refused) -> None:
         # A rejected handshake has the same code, but calls for another member.
         if refusal.code == TOO_EARLY and not is_rejection(refusal):
-            self.trouble = refusal.message
+            self.failure = refusal.message
         elif refusal.code == "UNIMPLEMENTED":
-            self.trouble = (
+            self.failure = (
                 f"{to} runs an older version that does not support this operation; upgrade the node"
             )
         else:
             super()._on_refused(to, batch, refusal)
             return
-        self.held_up = self.trouble
+        self.held_up = self.failure
         self._held_up_at = self._loop.time()
         self._again(batch)
         # The leader sent this, so no other member would respond differently.
@@ -99,7 +99,7 @@ class TransactionLink(LeaderLink):
                 at += 1
 
 
-PATIENT_TURNS: Final = 3
+DEFER_ITERATIONS: Final = 3
 """Number of event loop iterations for which a `Finish` waits to be batched.
 
 A caller that continues immediately has submitted its next operation by then.
@@ -117,8 +117,8 @@ class ControlLink(TransactionLink):
 
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
-        self._patient: list[Pending] = []  # `Finish` commands that wait for the next frame.
-        self._unheeded = 0  # Frames in flight that contain only those.
+        self._deferred: list[Pending] = []  # `Finish` commands that wait for the next frame.
+        self._background_frames = 0  # Frames in flight that contain only those.
         self._crowd = 0  # Number of operations in the last frame.
         self._round_seconds = 0.0  # Expected time between two large batches.
 
@@ -126,15 +126,15 @@ class ControlLink(TransactionLink):
         if type(pending) is not FinishPending or pending.sent:
             super().put(pending)
             return
-        if not self._patient:
-            self._loop.call_soon(self._hurry, PATIENT_TURNS)
-        self._patient.append(pending)
+        if not self._deferred:
+            self._loop.call_soon(self._flush_within, DEFER_ITERATIONS)
+        self._deferred.append(pending)
 
-    def _hurry(self, turns: int) -> None:
+    def _flush_within(self, turns: int) -> None:
         """Send the waiting `Finish` commands if no frame takes them within `turns` iterations."""
-        if self._patient:
+        if self._deferred:
             if turns:
-                self._loop.call_soon(self._hurry, turns - 1)
+                self._loop.call_soon(self._flush_within, turns - 1)
             else:
                 self._gather()
                 self._kick()
@@ -143,18 +143,18 @@ class ControlLink(TransactionLink):
         """Move the `Finish` commands to the front, because queued operations may need their
         keys.
         """
-        self._queue.extendleft(reversed(self._patient))
-        self._patient.clear()
+        self._queue.extendleft(reversed(self._deferred))
+        self._deferred.clear()
 
     def take_back(self) -> list[Pending]:
         self._gather()
         return super().take_back()
 
     def _next_batch(self) -> list[Pending]:
-        if self._patient:
+        if self._deferred:
             self._gather()
         batch = super()._next_batch()
-        self._unheeded += _is_unheeded(batch)
+        self._background_frames += _is_background(batch)
         self._crowd = len(batch)
         return batch
 
@@ -162,7 +162,7 @@ class ControlLink(TransactionLink):
         try:
             await super()._exchange(to, batch)
         finally:
-            self._unheeded -= _is_unheeded(batch)
+            self._background_frames -= _is_background(batch)
 
     def _may_send(self) -> bool:
         """Delay a small batch until the next large one is due, unless it contains a `Commit`.
@@ -175,7 +175,7 @@ class ControlLink(TransactionLink):
         return super()._may_send()
 
     def _may_pipeline(self) -> bool:
-        if self._frames == self._unheeded or len(self._queue) >= FRAME_OPERATIONS:
+        if self._frames == self._background_frames or len(self._queue) >= FRAME_OPERATIONS:
             return True
         return self._is_due(self._late_seconds)
 
@@ -184,7 +184,7 @@ class ControlLink(TransactionLink):
         super()._on_reply(to, batch, reply, took)
 
 
-def _is_unheeded(batch: Sequence[Pending]) -> bool:
+def _is_background(batch: Sequence[Pending]) -> bool:
     """Return whether a batch contains only `Finish` commands, for which no caller waits."""
     if not batch or type(batch[-1]) is not FinishPending:
         return False

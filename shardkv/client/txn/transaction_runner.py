@@ -109,12 +109,12 @@ class ControlOperations(Operations):
     def wait_for(self, commit: CommitPending, seconds: float, over: Callable[[], None]) -> None:
         """Call `over` if the commit is not answered within `seconds`. The retries continue."""
         self._deadlines.discard(commit)
-        commit.impatient = over
+        commit.on_timeout = over
         self._deadlines.add(commit, self._loop.time() + seconds)
 
     def _expired(self, pending: Pending) -> None:
-        if isinstance(pending, CommitPending) and pending.impatient is not None:
-            over, pending.impatient = pending.impatient, None
+        if isinstance(pending, CommitPending) and pending.on_timeout is not None:
+            over, pending.on_timeout = pending.on_timeout, None
             self._deadlines.add(pending, self._loop.time() + COMMIT_SECONDS_MAX)
             over()
         else:
@@ -229,8 +229,8 @@ class ControlOperations(Operations):
         else:
             self._finish(pending, result)
 
-    def _trouble(self, pending: Pending) -> str:
-        return self._held_up(pending.shard) or super()._trouble(pending)
+    def _failure(self, pending: Pending) -> str:
+        return self._held_up(pending.shard) or super()._failure(pending)
 
 
 def consume_exception(future: "asyncio.Future[object]") -> None:
@@ -288,10 +288,10 @@ class TransactionRunner:
             raise self._budget.overloaded()
         self._budget.operations += 1
         self._budget.size += size
-        told: asyncio.Future[Done] = self.loop.create_future()
+        result: asyncio.Future[Done] = self.loop.create_future()
         try:
-            _Run(self, coordinator, coordinator.run(), told, marks).begin()
-            return await told
+            _Run(self, coordinator, coordinator.run(), result, marks).begin()
+            return await result
         except asyncio.CancelledError:
             coordinator.deadline = self.loop.time()
             raise
@@ -376,13 +376,12 @@ class _Run:
     """The execution of one generator of steps.
 
     Args:
-        told: The future that the caller awaits.
+        result: The future that the caller awaits.
         is_beside: Whether these are background steps, which report only unexpected exceptions to
             the caller.
     """
 
     __slots__ = (
-        "_asked",
         "_commit",
         "_coordinator",
         "_decides",
@@ -391,9 +390,10 @@ class _Run:
         "_marks",
         "_missing",
         "_number",
+        "_result",
         "_runner",
+        "_step",
         "_steps",
-        "_told",
         "_turn",
     )
 
@@ -402,7 +402,7 @@ class _Run:
         runner: TransactionRunner,
         coordinator: Coordinator,
         steps: "Generator[Step, Any, None]",
-        told: "asyncio.Future[Done]",
+        result: "asyncio.Future[Done]",
         marks: ReadSession | None,
         *,
         is_beside: bool = False,
@@ -410,10 +410,10 @@ class _Run:
         self._runner = runner
         self._coordinator = coordinator
         self._steps = steps
-        self._told = told
+        self._result = result
         self._marks = marks
         self._is_beside = is_beside
-        self._asked: Sequence[Pending] = ()  # The operations of the current step.
+        self._step: Sequence[Pending] = ()  # The operations of the current step.
         self._missing = 0  # How many of them are unanswered.
         self._number: NumberPending | None = None
         self._commit: CommitPending | None = None
@@ -449,7 +449,7 @@ class _Run:
                 )
             else:
                 self._tell(ReportResult(Unavailable("the client was closed: nothing was done")))
-        self._asked, self._decides = (), False
+        self._step, self._decides = (), False
         self._steps.close()
         self._ended()
 
@@ -469,8 +469,8 @@ class _Run:
 
     def _fail(self, error: Exception) -> None:
         """Pass an unexpected exception to the transaction's caller, and end the run."""
-        if not self._told.done():
-            self._told.set_exception(error)
+        if not self._result.done():
+            self._result.set_exception(error)
         self._ended()
 
     def _ended(self) -> None:
@@ -529,19 +529,19 @@ class _Run:
 
     def _beside(self, step: RunInBackground) -> None:
         runner, coordinator = self._runner, self._coordinator
-        _Run(runner, coordinator, step.steps, self._told, None, is_beside=True).begin()
+        _Run(runner, coordinator, step.steps, self._result, None, is_beside=True).begin()
 
     def _tell(self, step: ReportResult) -> None:
-        if self._told.done():
+        if self._result.done():
             return
         outcome = step.outcome
         if isinstance(outcome, OutcomeUnknown) and self._commit is not None:
             outage = self._runner.edge.outage(self._commit)
             outcome = OutcomeUnknown(f"{outcome}: {outage}") if outage else outcome
         if isinstance(outcome, ShardKVError):
-            self._told.set_exception(outcome)
+            self._result.set_exception(outcome)
         else:
-            self._told.set_result(outcome)
+            self._result.set_result(outcome)
 
     def _await(self, step: Await) -> Any:
         return self._later(_answer(step.call))
@@ -562,7 +562,7 @@ class _Run:
         answer: "Callable[[list[Any]], Any] | None" = None,
     ) -> Any:
         """Send operations, and complete the step once each has a result or an error."""
-        self._asked, self._missing = pendings, len(pendings)
+        self._step, self._missing = pendings, len(pendings)
         heard = partial(self._heard, pendings, answer)
         for pending in pendings:
             self._runner.edge.start(pending, seconds, heard)
@@ -575,12 +575,12 @@ class _Run:
         future: "asyncio.Future[Any]",
     ) -> None:
         consume_exception(future)
-        if pendings is not self._asked:
+        if pendings is not self._step:
             return  # The run was abandoned.
         self._missing -= 1
         if self._missing:
             return
-        self._asked = ()
+        self._step = ()
         try:
             replies = [_reply(pending) for pending in pendings]
         except Exception as error:
@@ -631,7 +631,7 @@ class _Run:
             home, session, seq = step.number.id
             command = Commit(home, session, seq, step.number.floor, step.parts, step.others)
             commit = self._commit = CommitPending(loop.create_future(), command)
-            commit.marks, commit.impatient = self._marks, self._decided
+            commit.marks, commit.on_timeout = self._marks, self._decided
             edge.start(commit, step.seconds, self._decided)
         else:
             edge.wait_for(commit, step.seconds, self._decided)

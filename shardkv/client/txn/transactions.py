@@ -132,9 +132,9 @@ class Transactions(Operations):
 
     def _coordination(self) -> TransactionRunner:
         if self._runner is None:
-            errands = self.sibling_engine(ControlOperations)
-            errands.method = max(KV_3, self._method)
-            self._runner = TransactionRunner(errands, self._loop, self._budget)
+            control_operations = self.sibling_engine(ControlOperations)
+            control_operations.method = max(KV_3, self._method)
+            self._runner = TransactionRunner(control_operations, self._loop, self._budget)
         return self._runner
 
     def _new_link(self, gid: GroupId) -> LeaderLink:
@@ -193,8 +193,8 @@ class Transactions(Operations):
         session = pending.session
         assert session is not None, "the transaction must have been sent"
         settle = Settle(pending.shard, session.number, pending.seq, session.floor)
-        errand = ControlPending(self._loop.create_future(), settle)
-        (answer,) = await self._coordination().ask([errand], LINGER_SECONDS)
+        operation = ControlPending(self._loop.create_future(), settle)
+        (answer,) = await self._coordination().ask([operation], LINGER_SECONDS)
         if not isinstance(answer, Answer) or answer.code is not Code.OK:
             text = "the transaction's keys moved to different groups before a response arrived"
             self._fail(pending, OutcomeUnknown(text))
@@ -219,7 +219,7 @@ class Transactions(Operations):
             case _:
                 super()._not_done(gid, pending, refusal(pending.shares, result))
 
-    def _trouble(self, pending: Pending) -> str:
+    def _failure(self, pending: Pending) -> str:
         if isinstance(pending, TransactionPending) and pending.held_up:
             return pending.held_up
         config = self.config
@@ -227,4 +227,4 @@ class Transactions(Operations):
             link = self._links.get(self._redirects.group(config, pending.shard))
             if isinstance(link, TransactionLink) and link.recently_held_up:
                 return link.held_up
-        return super()._trouble(pending)
+        return super()._failure(pending)

@@ -24,7 +24,7 @@ from shardkv.client.txn.transaction_link import TransactionLink
 from shardkv.client.txn.transactions import Transactions
 from shardkv.errors import ONE_SHARD_RULE, NotOneShard
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import BatchWrite, IdempotencyKey, Op, Prolong
+from shardkv.protocol.commands import BatchWrite, IdempotencyKey, Op, RenewTtls
 from shardkv.protocol.kv import (
     KV_3,
     KV_4,
@@ -42,7 +42,7 @@ from shardkv.protocol.locks import (
     QUEUE,
     QueueQuestion,
     QueueStatus,
-    decode_standing,
+    decode_queue_status,
     encode_queue,
 )
 from shardkv.routing import Routing
@@ -110,7 +110,7 @@ class GetWithTtlPending(Pending):
         return tuple.__new__(GetWithTtl, (self.key, True, True))
 
 
-class ProlongPending(Pending):
+class RenewalPending(Pending):
     """A renewal of keys in one shard. It is idempotent, so it needs no sequence number."""
 
     __slots__ = ("keys",)
@@ -121,13 +121,13 @@ class ProlongPending(Pending):
         self.size += sum([len(key) + 16 for key in keys])
 
     def wire(self) -> bytes:
-        return encode(Prolong(self.shard, self.keys))
+        return encode(RenewTtls(self.shard, self.keys))
 
     def outcome(self, answer: Answer) -> Sequence[bytes]:
         return [self.keys[at][0] for at in answer.facts]
 
 
-class SetTtlPending(ProlongPending):
+class SetTtlPending(RenewalPending):
     """A TTL change for keys in one shard, which is deduplicated like a write.
 
     A `ttl_ms` of 0 removes the TTL, and None restarts the existing TTL.
@@ -146,7 +146,9 @@ class SetTtlPending(ProlongPending):
         session = self.session
         assert session is not None, "a write must have a sequence number"
         ttls = (self.ttl_ms,) * len(self.keys)
-        return encode(Prolong(self.shard, self.keys, ttls, session.number, self.seq, session.floor))
+        return encode(
+            RenewTtls(self.shard, self.keys, ttls, session.number, self.seq, session.floor)
+        )
 
 
 class TtlLink(TransactionLink):
@@ -183,19 +185,19 @@ class TtlLink(TransactionLink):
         return any(type(pending) is GetWithTtlPending for pending in batch)
 
     async def _call(
-        self, to: Address, frame: bytes, batch: Sequence[Pending], patience: float
+        self, to: Address, frame: bytes, batch: Sequence[Pending], wait_seconds: float
     ) -> bytes:
-        renewals = [at for at, each in enumerate(batch) if type(each) is ProlongPending]
+        renewals = [at for at, each in enumerate(batch) if type(each) is RenewalPending]
         if not renewals:
-            return await super()._call(to, frame, batch, patience)
+            return await super()._call(to, frame, batch, wait_seconds)
         calling = asyncio.ensure_future(super()._call(to, frame, batch, LATE_SECONDS))
         self._late.add(calling)
         calling.add_done_callback(self._late.discard)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(patience):
+            async with asyncio.timeout(wait_seconds):
                 return await asyncio.shield(calling)
         calling.add_done_callback(partial(self._came_late, to, batch, renewals))
-        raise Unknown(f"no response from {to} within {patience:.1f} s")
+        raise Unknown(f"no response from {to} within {wait_seconds:.1f} s")
 
     def _came_late(
         self,
@@ -279,16 +281,18 @@ class TtlClient(Transactions):
 
     async def get_ttl(self, key: bytes, timeout: object) -> TtlResult:
         """Return the key's version, or 0 if it does not exist, and its remaining TTL in ms."""
-        life: TtlResult = await self.run(GetTtlPending(self._loop.create_future(), key), timeout)
-        return life
+        ttl_result: TtlResult = await self.run(
+            GetTtlPending(self._loop.create_future(), key), timeout
+        )
+        return ttl_result
 
     def submit_get_ttl(self, key: bytes) -> "asyncio.Future[TtlResult]":
         """Start a `get_ttl` and return its future. See `ask`."""
         return self.ask(GetTtlPending(self._loop.create_future(), key), None)
 
-    async def prolong(self, keys: Mapping[bytes, Version], timeout: object) -> Sequence[bytes]:
+    async def renew_ttls(self, keys: Mapping[bytes, Version], timeout: object) -> Sequence[bytes]:
         """Restart the TTLs of keys in one shard, and return those whose version did not match."""
-        pending = ProlongPending(self._loop.create_future(), keys)
+        pending = RenewalPending(self._loop.create_future(), keys)
         gone: Sequence[bytes] = await self.run(pending, timeout)
         return gone
 
@@ -303,7 +307,7 @@ class TtlClient(Transactions):
         gone: Sequence[bytes] = await self.run(pending, timeout)
         return gone
 
-    async def standing(self, prefix: bytes, key: bytes, seconds: float) -> QueueStatus:
+    async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> QueueStatus:
         """Wait up to `seconds` for a key to be first in the single-shard queue under `prefix`.
 
         Returns:
@@ -328,7 +332,7 @@ class TtlClient(Transactions):
                 timeout = wait_ms / 1000 + ANSWER_SECONDS
                 try:
                     reply = await self._monitor.poll(leader, QUEUE, body, timeout, target)
-                    return decode_standing(reply)
+                    return decode_queue_status(reply)
                 except LeaderMoved as moved:
                     leader = moved.leader if self._loop.time() < until else None
                     if leader is not None:

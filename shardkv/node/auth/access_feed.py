@@ -48,7 +48,7 @@ Aside = Callable[[Callable[[], None]], Awaitable[None]]
 
 
 class AccessFeed:
-    """Keeps the authenticator `keeper` up to date with the controller's user table.
+    """Keeps `authenticator` up to date with the controller's user table.
 
     Call `start` as soon as the controller can be queried.
 
@@ -78,7 +78,7 @@ class AccessFeed:
         self._access = NO_ACCESS if self._kept is None and not proves else self._kept
         users = None if self._access is None else access_file.users_of(self._access)
         new = (directory / node_directory.NEW_FILE).exists()
-        self.keeper = Authenticator(
+        self.authenticator = Authenticator(
             users, self._ask, bootstrapping=new and not born_protected, wall_clock=wall_clock
         )
         self._born_protected = born_protected
@@ -86,8 +86,8 @@ class AccessFeed:
         """Whether the controller's last response rejected this node's credentials."""
         self._loop = asyncio.get_running_loop()
         self._heard_at = self._loop.time() - (access_file.age(directory) if age_max else 0.0)
-        self._asked_at = self._confirmed_at = float("-inf")
-        self._news = asyncio.Event()
+        self._requested_at = self._confirmed_at = float("-inf")
+        self._changed = asyncio.Event()
         self._is_behind = True  # whether the directory changed since the table was fetched
         self._one_at_a_time = asyncio.Lock()
         self._next: asyncio.Task[None] | None = None
@@ -118,7 +118,7 @@ class AccessFeed:
                 access_file.FILE,
             )
             self._access = self._kept = None
-            self.keeper.close()
+            self.authenticator.close()
 
     def start(
         self,
@@ -148,40 +148,40 @@ class AccessFeed:
     def _on_access_change(self) -> None:
         assert self._feed is not None
         if self._feed.number:
-            self.keeper.end_bootstrap()
+            self.authenticator.end_bootstrap()
         self._is_behind = True
-        self._news.set()
+        self._changed.set()
 
     async def _follow(self) -> None:
         if self._is_behind:  # After an error, such as a failed write, retry the interrupted update.
-            self._news.set()
+            self._changed.set()
         while True:
-            if self._news.is_set():
-                self._news.clear()
+            if self._changed.is_set():
+                self._changed.clear()
                 if await self._look():
                     self._backoff.reset()
-                    self._is_behind = self._news.is_set()
+                    self._is_behind = self._changed.is_set()
                 else:
-                    self._news.set()
+                    self._changed.set()
                     await asyncio.sleep(self._backoff.next())
             self._check_staleness()
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_SECONDS if self._age_max else None):
-                    await self._news.wait()
+                    await self._changed.wait()
 
     def _check_staleness(self) -> None:
         if not self._age_max or self._access is None or not self._access.version:
             return
         if self.age > self._age_max:
-            if self.keeper.is_heard:
+            if self.authenticator.is_heard:
                 log.error(
                     "the controller has been unreachable for longer than "
                     "rights_age_max_seconds; rejecting all clients"
                 )
-                self.keeper.close()
+                self.authenticator.close()
             return
-        if not self.keeper.is_heard:
-            self.keeper.replace(access_file.users_of(self._access))
+        if not self.authenticator.is_heard:
+            self.authenticator.replace(access_file.users_of(self._access))
         if self._loop.time() - self._confirmed_at > CONFIRM_SECONDS:
             self._confirmed_at = self._loop.time()
             access_file.confirm(self._directory)
@@ -197,8 +197,8 @@ class AccessFeed:
         await asyncio.shield(self._next)
 
     async def _ask_in_turn(self) -> None:
-        await asyncio.sleep(self._asked_at + ASK_SECONDS - self._loop.time())
-        self._next, self._asked_at = None, self._loop.time()
+        await asyncio.sleep(self._requested_at + ASK_SECONDS - self._loop.time())
+        self._next, self._requested_at = None, self._loop.time()
         await self._look()
 
     async def _look(self) -> bool:
@@ -206,8 +206,9 @@ class AccessFeed:
         if self._client is None:
             return False
         async with self._one_at_a_time:
-            known, asked_at = self._access or NO_ACCESS, self._loop.time()
-            is_founded = self._feed is not None and self._feed.number > 0  # read before the query
+            known, requested_at = self._access or NO_ACCESS, self._loop.time()
+            # This must be read before the query.
+            is_bootstrapped = self._feed is not None and self._feed.number > 0
             try:
                 newest = await self._client.access(known, timeout=ANSWER_SECONDS)
             except NotAllowed:
@@ -219,7 +220,11 @@ class AccessFeed:
                 log.debug("failed to fetch the user table from the controller: %s", error)
                 return False
             self.is_refused = False
-            if self._born_protected and self._access is None and not (newest.version or is_founded):
+            if (
+                self._born_protected
+                and self._access is None
+                and not (newest.version or is_bootstrapped)
+            ):
                 return True  # the table does not exist yet; its creation wakes the watch
             if newest.version < known.version:
                 log.warning(
@@ -227,7 +232,7 @@ class AccessFeed:
                 )
             elif newest is not self._kept:
                 await self._adopt(newest)
-            self._heard_at = max(self._heard_at, asked_at)
+            self._heard_at = max(self._heard_at, requested_at)
             return True
 
     async def _adopt(self, newest: Access) -> None:
@@ -236,13 +241,13 @@ class AccessFeed:
         except InvalidArgument as error:
             log.error("cannot decode the user table; rejecting all clients: %s", error)
             self._access = None  # otherwise `_check_staleness` would restore the old users
-            self.keeper.close()
+            self.authenticator.close()
             return
         if newest.version:
             await self._sign()
         await self._aside(lambda: access_file.write(self._directory, newest))
         self._access = self._kept = newest
-        self.keeper.replace(users)
+        self.authenticator.replace(users)
         log.info("loaded user table version %d", newest.version)
 
 

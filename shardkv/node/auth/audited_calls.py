@@ -38,91 +38,91 @@ _FIELDS_LEFT_OUT: Final = ("boot", "uuid")
 class AuditedCalls:
     """A `labrpc.grpc.authorization.Authorizer` that audits the decisions of `callers`."""
 
-    def __init__(self, callers: RpcAuthorizer, keeper: Authenticator, door: Door) -> None:
-        self._callers, self._keeper, self._door = callers, keeper, door
+    def __init__(self, callers: RpcAuthorizer, authenticator: Authenticator, door: Door) -> None:
+        self._callers, self._authenticator, self._door = callers, authenticator, door
         self.listen = callers.listen
         callers.denied = self._denied
 
-    def own(self, partner: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
-        return self._callers.own(partner, connected)
+    def own(self, peer: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
+        return self._callers.own(peer, connected)
 
-    async def meet(self, partner: PeerInfo) -> None:
+    async def meet(self, peer: PeerInfo) -> None:
         try:
-            await self._callers.meet(partner)
-            self._callers.caller(partner)
+            await self._callers.meet(peer)
+            self._callers.caller(peer)
         except Refused as refused:
-            _note_refusal(self._keeper, self._audit_event(partner, "login"), refused)
+            _note_refusal(self._authenticator, self._audit_event(peer, "login"), refused)
             raise
-        audit_event = self._audit_event(partner, "login")
+        audit_event = self._audit_event(peer, "login")
         if audit_event.user not in ("", ANYBODY) and not audit_event.user.startswith(NODE):
-            self._keeper.audit.login(audit_event)
+            self._authenticator.audit.login(audit_event)
 
-    def caller(self, partner: PeerInfo) -> Caller | None:
-        audit_event = self._audit_event(partner, "stay connected")
+    def caller(self, peer: PeerInfo) -> Caller | None:
+        audit_event = self._audit_event(peer, "stay connected")
         try:
-            return _AuditedPeer(self._callers.caller(partner), self._keeper, audit_event)
+            return _AuditedPeer(self._callers.caller(peer), self._authenticator, audit_event)
         except Refused as refused:
-            _note_refusal(self._keeper, audit_event, refused)
+            _note_refusal(self._authenticator, audit_event, refused)
             raise
 
-    def _denied(self, partner: PeerInfo, error: NotAllowed) -> None:
-        self._keeper.audit.refusal(self._audit_event(partner, "kv"), str(error))
+    def _denied(self, peer: PeerInfo, error: NotAllowed) -> None:
+        self._authenticator.audit.refusal(self._audit_event(peer, "kv"), str(error))
 
-    def _audit_event(self, partner: PeerInfo, what: str) -> AuditEvent:
+    def _audit_event(self, peer: PeerInfo, what: str) -> AuditEvent:
         # gRPC formats the address as `ipv4:10.0.0.7:51234` or `ipv6:%5B::1%5D:51234`.
-        host = unquote(partner.address).partition(":")[2].rpartition(":")[0].strip("[]")
-        return AuditEvent(self._name(partner), host, self._door, what)
+        host = unquote(peer.address).partition(":")[2].rpartition(":")[0].strip("[]")
+        return AuditEvent(self._name(peer), host, self._door, what)
 
-    def _name(self, partner: PeerInfo) -> str:
+    def _name(self, peer: PeerInfo) -> str:
         """Return the name that the caller claims, provided that such a user exists."""
-        if self._callers.is_node(partner):
-            return NODE + shown(partner.sender)
-        if not self._keeper.is_heard:
+        if self._callers.is_node(peer):
+            return NODE + shown(peer.sender)
+        if not self._authenticator.is_heard:
             return ANYBODY
-        users = self._keeper.users
-        if not partner.credential.startswith(TOKEN_SCHEME):
-            return (users.named(partner.names) or users.table.anybody).name
-        token = read_token(partner.credential[1:].decode(errors="replace"))
+        users = self._authenticator.users
+        if not peer.credential.startswith(TOKEN_SCHEME):
+            return (users.named(peer.names) or users.table.anybody).name
+        token = read_token(peer.credential[1:].decode(errors="replace"))
         if users.is_open:  # a wrong secret is admitted, but not under the name that it claims
             return ((token and users.shown(token)) or users.table.anybody).name
-        return self._keeper.known_name(token.name) if token is not None else ""
+        return self._authenticator.known_name(token.name) if token is not None else ""
 
 
-def _note_refusal(keeper: Authenticator, audit_event: AuditEvent, refused: Refused) -> None:
+def _note_refusal(authenticator: Authenticator, audit_event: AuditEvent, refused: Refused) -> None:
     if refused.code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):  # other codes are transient
-        keeper.audit.refusal(audit_event, refused.message)
+        authenticator.audit.refusal(audit_event, refused.message)
 
 
 class _AuditedPeer:
     """Audits the calls of one connection. A key operation costs one set lookup, whatever its size.
 
     Args:
-        judged: Authorizes the calls. If None, all calls are allowed.
+        caller: Authorizes the calls. If None, all calls are allowed.
     """
 
     def __init__(
-        self, judged: Caller | None, keeper: Authenticator, audit_event: AuditEvent
+        self, caller: Caller | None, authenticator: Authenticator, audit_event: AuditEvent
     ) -> None:
-        self._judged, self._keeper, self._audit_event = judged, keeper, audit_event
+        self._caller, self._authenticator, self._audit_event = caller, authenticator, audit_event
 
     def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
-        if self._judged is not None:
+        if self._caller is not None:
             try:
-                usual = self._judged.handler(method, body, usual)
+                usual = self._caller.handler(method, body, usual)
             except Refused as refused:
-                _note_refusal(self._keeper, self._audit_event._replace(what=method), refused)
+                _note_refusal(self._authenticator, self._audit_event._replace(what=method), refused)
                 raise
         return partial(self._noted, method, usual) if method in AUDITED else usual
 
     def still(self, method: str, body: bytes, answer: bytes) -> bytes:
         try:
-            return answer if self._judged is None else self._judged.still(method, body, answer)
+            return answer if self._caller is None else self._caller.still(method, body, answer)
         except Refused as refused:
-            _note_refusal(self._keeper, self._audit_event._replace(what=method), refused)
+            _note_refusal(self._authenticator, self._audit_event._replace(what=method), refused)
             raise
 
     async def _noted(self, method: str, usual: CallHandler, body: bytes) -> bytes:
-        before = self._keeper.users.table if self._keeper.is_heard else OPEN
+        before = self._authenticator.users.table if self._authenticator.is_heard else OPEN
         outcome: str | None = "unknown"  # in case the node stops during the call
         try:
             answer = await usual(body)
@@ -133,7 +133,7 @@ class _AuditedPeer:
         finally:
             if outcome is not None and (what := describe_call(method, body, before)):
                 audit_event = self._audit_event._replace(what=what)
-                self._keeper.audit.done(
+                self._authenticator.audit.done(
                     "backup" if method in (backups.OPEN, backups.DONE) else "change",
                     audit_event,
                     outcome,
@@ -211,16 +211,16 @@ def _differences(before: UserTable, after: UserTable) -> Iterator[str]:
     for user in after.users:
         old = former.pop(user.name, None)
         if old is None:
-            yield f"add {user.name} ({_rights(user)})"
+            yield f"add {user.name} ({_permissions(user)})"
             continue
-        if _rights(old) != _rights(user):
-            yield f"set {user.name} ({_rights(user)})"
+        if _permissions(old) != _permissions(user):
+            yield f"set {user.name} ({_permissions(user)})"
         if old.secrets != user.secrets:
             yield f"change credentials of {user.name}"
     yield from (f"remove {name}" for name in former)
 
 
-def _rights(user: User) -> str:
+def _permissions(user: User) -> str:
     def keys(right: str, prefixes: tuple[bytes, ...]) -> list[str]:
         return [f"{right} {quoted(prefix) if prefix else 'all'}" for prefix in prefixes]
 

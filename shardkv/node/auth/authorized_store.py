@@ -99,7 +99,7 @@ class AuthorizedClerk:
     get_row = _of_key(READ)(Clerk.get_row)
     get_with_ttl = _of_key(READ)(Clerk.get_with_ttl)
     get_living = get_with_ttl
-    life = _of_key(READ)(Clerk.life)
+    get_ttl = _of_key(READ)(Clerk.get_ttl)
     row_of = _of_key(READ)(Clerk.row_of)
     put = _of_key(WRITE)(Clerk.put)
     append = _of_key(WRITE)(Clerk.append)
@@ -150,10 +150,14 @@ class AuthorizedClerk:
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> Sequence[Version]:
-        asked = list(operations)
-        self._authorize_all(WRITE, [each.key for each in asked])
+        operation_list = list(operations)
+        self._authorize_all(WRITE, [each.key for each in operation_list])
         return await self.clerk.batch(
-            asked, session=session, idempotency_key=idempotency_key, once=once, timeout=timeout
+            operation_list,
+            session=session,
+            idempotency_key=idempotency_key,
+            once=once,
+            timeout=timeout,
         )
 
     async def txn(
@@ -164,10 +168,10 @@ class AuthorizedClerk:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> Done:
-        asked, wanted = list(checks), list(writes)
-        self._authorize_all(READ, [check.key for check in asked])
+        all_checks, wanted = list(checks), list(writes)
+        self._authorize_all(READ, [check.key for check in all_checks])
         self._authorize_all(WRITE, [write.key for write in wanted])
-        return await self.clerk.txn(asked, wanted, session=session, timeout=timeout)
+        return await self.clerk.txn(all_checks, wanted, session=session, timeout=timeout)
 
     async def list_page(self, prefix: bytes | str = b"", **how: Any) -> ListPage:
         self._authorize_range(prefix, how)

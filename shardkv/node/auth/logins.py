@@ -41,12 +41,12 @@ class CredentialVerifier:
 
     def __init__(
         self,
-        keeper: Authenticator,
+        authenticator: Authenticator,
         aside: Aside,
         now: Callable[[], float],
         draw: Callable[[int], bytes],
     ) -> None:
-        self.keeper, self.now, self.draw = keeper, now, draw
+        self.authenticator, self.now, self.draw = authenticator, now, draw
         self._key = draw(32)
         self._passwords = PasswordChecker(aside, now, self._key)
         self._cache: dict[tuple[bytes, str], tuple[User, Source | None]] = {}
@@ -68,10 +68,10 @@ class CredentialVerifier:
             NotLoggedIn: The authentication scheme is not supported.
         """
         if not authorization:
-            return await self.keeper.who(None, certificate)
+            return await self.authenticator.who(None, certificate)
         if len(authorization) > 1:
             raise InvalidArgument("a request must not have more than one Authorization header")
-        users = self.keeper.current
+        users = self.authenticator.current
         if users is not self._cached_for:
             self._cache.clear()
             self._cached_for = users
@@ -81,7 +81,7 @@ class CredentialVerifier:
             if source is None or not self._passwords.is_throttled(source):
                 return user
         user, source = await self._verify(authorization[0], address)
-        if user.name != ANYBODY and users is self.keeper.current is self._cached_for:
+        if user.name != ANYBODY and users is self.authenticator.current is self._cached_for:
             if len(self._cache) >= CACHED_MAX:
                 del self._cache[next(iter(self._cache))]
             self._cache[tag] = user, source
@@ -105,7 +105,7 @@ class CredentialVerifier:
         credential = tokens.read_token(text)
         if credential is None:
             raise WrongLogin
-        return await self.keeper.who(credential)
+        return await self.authenticator.who(credential)
 
     async def password(self, name: str, secret: str, address: str) -> User:
         """Return the user with this name if `secret` is their token or password.
@@ -119,18 +119,18 @@ class CredentialVerifier:
         try:
             return await self._either(name, secret, address)
         except (WrongLogin, TooManyLogins) as error:
-            error.known_name = self.keeper.known_name(name)
+            error.known_name = self.authenticator.known_name(name)
             raise
 
     async def _either(self, name: str, secret: str, address: str) -> User:
         if (shown := tokens.read_token(secret)) is not None:
             if shown.name != name:
                 raise WrongLogin
-            return await self.keeper.who(shown)
-        salt = self.keeper.users.table.salt
+            return await self.authenticator.who(shown)
+        salt = self.authenticator.users.table.salt
         if not salt:  # No user has a password.
-            return await self.keeper.who(None)
-        return await self._passwords.check(name, secret, salt, address, self.keeper.who)
+            return await self.authenticator.who(None)
+        return await self._passwords.check(name, secret, salt, address, self.authenticator.who)
 
 
 def _basic(encoded: bytes) -> tuple[str, str]:

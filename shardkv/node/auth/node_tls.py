@@ -53,17 +53,17 @@ class NodeTls:
     ) -> None:
         self._ask_clients, self._known, self._addresses = ask_clients, known, addresses
         self._watched = watched = CertificateReloader(files, clock)
-        self._judged = watched.current()
+        self._validated = watched.current()
         self._not_after = 0.0
         self._flaws: tuple[str, ...] = ()
-        self._judge()
+        self._validate()
         common = (watched.context, self._port_context, watched.flaw)
         self.clients = Tls(watched.current, ask_clients, None, *common)
         self.peers = Tls(watched.current, True, self._admits, *common)
 
-    def _judge(self) -> None:
+    def _validate(self) -> None:
         """Validate the current certificates as a peer would, and log any problems."""
-        used = self._judged
+        used = self._validated
         self._not_after = tls_contexts.not_after(used)
         flaws = []
         if flaw := tls_contexts.flaw(used):
@@ -88,9 +88,9 @@ class NodeTls:
 
     def _look(self) -> None:
         now = self._watched.current()
-        if now is not self._judged:
-            self._judged = now
-            self._judge()
+        if now is not self._validated:
+            self._validated = now
+            self._validate()
 
     def not_after(self) -> float:
         """Return when the current certificates expire, in seconds since the epoch."""
@@ -114,7 +114,9 @@ class NodeTls:
 
     def http(self) -> ssl.SSLContext:
         """Return the TLS context for the HTTP port."""
-        return reloading_context(self._watched, ask=self._ask_clients, told=_LoggingSSLObject)
+        return reloading_context(
+            self._watched, ask=self._ask_clients, ssl_object_class=_LoggingSSLObject
+        )
 
     def _port_context(self) -> ssl.SSLContext:
         """Return the TLS context for direct connections, which requests no client certificate.
@@ -131,13 +133,16 @@ class NodeTls:
 
 
 def reloading_context(
-    watched: CertificateReloader, *, ask: bool, told: type[ssl.SSLObject] = ssl.SSLObject
+    watched: CertificateReloader,
+    *,
+    ask: bool,
+    ssl_object_class: type[ssl.SSLObject] = ssl.SSLObject,
 ) -> ssl.SSLContext:
     """Return a server context that uses the current certificates for each handshake."""
 
     def made() -> ssl.SSLContext:
         context = watched.port_context(ask=ask)
-        context.sslobject_class = told
+        context.sslobject_class = ssl_object_class
         return context
 
     newest, material = made(), watched.current()

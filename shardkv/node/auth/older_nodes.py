@@ -31,25 +31,25 @@ class OldNodeFilter:
     """
 
     def __init__(
-        self, inner: Authorizer | None, keeper: Authenticator, *, only_nodes: bool
+        self, inner: Authorizer | None, authenticator: Authenticator, *, only_nodes: bool
     ) -> None:
-        self._inner, self._keeper, self._only_nodes = inner, keeper, only_nodes
-        self.listen = keeper.listen if inner is None else inner.listen
+        self._inner, self._authenticator, self._only_nodes = inner, authenticator, only_nodes
+        self.listen = authenticator.listen if inner is None else inner.listen
 
-    async def meet(self, partner: PeerInfo) -> None:
+    async def meet(self, peer: PeerInfo) -> None:
         if self._inner is not None:
-            await self._inner.meet(partner)
+            await self._inner.meet(peer)
 
-    def caller(self, partner: PeerInfo) -> Caller | None:
-        is_node = self._only_nodes or partner.sender not in OLDER_CLIENTS
-        has_users = self._keeper.is_heard and self._keeper.users.version > 0
-        if partner.version < USERS_SINCE and is_node and has_users:
+    def caller(self, peer: PeerInfo) -> Caller | None:
+        is_node = self._only_nodes or peer.sender not in OLDER_CLIENTS
+        has_users = self._authenticator.is_heard and self._authenticator.users.version > 0
+        if peer.version < USERS_SINCE and is_node and has_users:
             raise Refused(
                 "PERMISSION_DENIED",
-                f"{partner.sender!r:.64} runs an older version that does not support "
+                f"{peer.sender!r:.64} runs an older version that does not support "
                 "authentication, and this cluster has users: upgrade it first",
             )
-        return None if self._inner is None else self._inner.caller(partner)
+        return None if self._inner is None else self._inner.caller(peer)
 
-    def own(self, partner: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
-        return {} if self._inner is None else self._inner.own(partner, connected)
+    def own(self, peer: PeerInfo, connected: Connected) -> Mapping[str, CallHandler]:
+        return {} if self._inner is None else self._inner.own(peer, connected)

@@ -15,7 +15,7 @@ from shardkv.node.auth.authorized_store import AuthorizedClerk, Store
 
 NOBODY: Final = User(ANYBODY)
 _OPEN: Final = AccessRule.OPEN  # Looking up an enum member is slow, and every request needs it.
-_FOUNDING: Final = UserIndex(0, OPEN)
+_BOOTSTRAP_USERS: Final = UserIndex(0, OPEN)
 
 
 class Principal:
@@ -33,17 +33,31 @@ class Principal:
             request itself.
     """
 
-    __slots__ = ("_audit_event", "_clerk", "_judged", "_keeper", "_rule", "_who", "lasts", "user")
+    __slots__ = (
+        "_audit_event",
+        "_authenticator",
+        "_checked_users",
+        "_clerk",
+        "_rule",
+        "_who",
+        "lasts",
+        "user",
+    )
 
     def __init__(
         self,
-        keeper: Authenticator,
+        authenticator: Authenticator,
         rule: AccessRule | None,
         who: Callable[[], Awaitable[User]],
         audit_event: Callable[[str, str], AuditEvent],
     ) -> None:
-        self._keeper, self._rule, self._who, self._audit_event = keeper, rule, who, audit_event
-        self._judged: UserIndex | None = None
+        self._authenticator, self._rule, self._who, self._audit_event = (
+            authenticator,
+            rule,
+            who,
+            audit_event,
+        )
+        self._checked_users: UserIndex | None = None
         self._clerk: Store | None = None
         self.lasts = False
         """Whether the request may be long-running. Set it before calling `store`.
@@ -63,9 +77,12 @@ class Principal:
             return None
 
     def _present(self) -> UserIndex:
-        if self._keeper.is_bootstrapping and self._rule in (AccessRule.OPEN, AccessRule.USER):
-            return _FOUNDING  # the node's status is public until the cluster exists
-        return self._keeper.users
+        if self._authenticator.is_bootstrapping and self._rule in (
+            AccessRule.OPEN,
+            AccessRule.USER,
+        ):
+            return _BOOTSTRAP_USERS  # the node's status is public until the cluster exists
+        return self._authenticator.users
 
     async def still(self) -> None:
         """Authorize the request, unless that was already done against the current user table.
@@ -80,20 +97,22 @@ class Principal:
             if self.users is not None:
                 self.user = self.users.table.anybody
             return
-        while (users := self._keeper.current or self._present()) is not self._judged:
+        while (users := self._authenticator.current or self._present()) is not self._checked_users:
             if users.is_open:
                 self.user = users.table.anybody
             else:
                 self.user = await self._who()
-                if self._judged is None and self.user.name != ANYBODY:
+                if self._checked_users is None and self.user.name != ANYBODY:
                     self.logged_in(self.user)
                 check(self._rule, self.user)
                 if self.user.name == ANYBODY:
-                    self._keeper.nameless.note(self.audit_event, asyncio.get_running_loop().time())
+                    self._authenticator.nameless.note(
+                        self.audit_event, asyncio.get_running_loop().time()
+                    )
             if type(self._clerk) is AuthorizedClerk:
                 self._clerk.reach = self.user.reach
                 self._clerk.still()
-            self._judged = users
+            self._checked_users = users
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
@@ -105,9 +124,9 @@ class Principal:
         """
         await self.still()
         loop = asyncio.get_running_loop()
-        judging: asyncio.Task[BaseException | None] | None = None
+        check: asyncio.Task[BaseException | None] | None = None
 
-        async def judge() -> BaseException | None:
+        async def authorize() -> BaseException | None:
             try:
                 await self.still()
             except NotAllowed as refusal:
@@ -118,29 +137,27 @@ class Principal:
             return None
 
         def changed() -> None:
-            nonlocal judging
-            if judging is None or (
-                judging.done() and not judging.cancelled() and not judging.result()
-            ):
-                judging = loop.create_task(judge())
+            nonlocal check
+            if check is None or (check.done() and not check.cancelled() and not check.result()):
+                check = loop.create_task(authorize())
 
-        end = self._keeper.listen(changed)
+        end = self._authenticator.listen(changed)
         try:
             async with asyncio.timeout(None) as allowed:
                 yield
         except TimeoutError:
-            if allowed.expired() and judging is not None and (refusal := judging.result()):
+            if allowed.expired() and check is not None and (refusal := check.result()):
                 raise refusal from None
             raise
         finally:
             end()
-            if judging is not None:
-                judging.cancel()
+            if check is not None:
+                check.cancel()
         await self.still()
 
     @property
     def audit(self) -> AuditLog:
-        return self._keeper.audit
+        return self._authenticator.audit
 
     @property
     def audit_event(self) -> AuditEvent:
@@ -149,7 +166,7 @@ class Principal:
 
     def logged_in(self, user: User) -> None:
         """Record in the audit log that the caller authenticated as `user`."""
-        self._keeper.audit.login(self._audit_event(user.name, "login"))
+        self._authenticator.audit.login(self._audit_event(user.name, "login"))
 
     def failed(self, error: BaseException) -> None:
         """Record the error that ended the call in the audit log, if it is an access rejection."""

@@ -56,26 +56,26 @@ class RestrictedCalls:
         self, user: User, version: int, keys: Keys, tell: Callable[[NotAllowed], None]
     ) -> None:
         self._user, self._version, self._keys = user, version, keys
-        self._asker = None if ALL in user.writes else RestrictedCaller(user.reach, version, tell)
+        self._caller = None if ALL in user.writes else RestrictedCaller(user.reach, version, tell)
         """None if the user may write every key, so that no key needs to be checked."""
 
     def handler(self, method: str, body: bytes, usual: CallHandler) -> CallHandler:
         rule = METHODS.get(method)
         try:
             check(rule, self._user)
-            if rule is not AccessRule.KEYS or self._asker is None:
+            if rule is not AccessRule.KEYS or self._caller is None:
                 return usual
             if (keys := self._keys()) is None:
                 raise to_rpc_refusal(Unavailable("the node is starting"), self._version)
-            return keys.handler(self._asker, method, body, usual)
+            return keys.handler(self._caller, method, body, usual)
         except NotAllowed as error:
             raise to_rpc_refusal(error, self._version) from None
 
     def still(self, method: str, body: bytes, answer: bytes) -> bytes:
-        if METHODS.get(method) is not AccessRule.KEYS or self._asker is None:
+        if METHODS.get(method) is not AccessRule.KEYS or self._caller is None:
             return answer
         try:
-            return filter_reply(self._asker, method, body, answer)
+            return filter_reply(self._caller, method, body, answer)
         except NotAllowed as error:
             raise to_rpc_refusal(error, self._version) from None
 
@@ -92,7 +92,7 @@ class RpcAuthorizer:
 
     def __init__(
         self,
-        doorkeeper: Authenticator,
+        authenticator: Authenticator,
         cluster: bytes,
         secret: bytes,
         known: KnownNodes | None,
@@ -100,23 +100,21 @@ class RpcAuthorizer:
         only_nodes: bool = False,
         keys: Keys = lambda: None,
     ) -> None:
-        self._doorkeeper, self._cluster, self._secret = doorkeeper, cluster, secret
+        self._authenticator, self._cluster, self._secret = authenticator, cluster, secret
         self._spellings = tokens.node_secret_spellings(secret)
         self._known, self._only_nodes, self._keys = known, only_nodes, keys
-        self.listen = doorkeeper.listen
+        self.listen = authenticator.listen
         self.denied: Callable[[PeerInfo, NotAllowed], None] = lambda *_: None
         """Called for each operation that is denied within a call."""
 
-    def own(
-        self, partner: PeerInfo, connected: authorization.Connected
-    ) -> Mapping[str, CallHandler]:
+    def own(self, peer: PeerInfo, connected: authorization.Connected) -> Mapping[str, CallHandler]:
         """Return the handlers for the connection-level RPCs in `shardkv/protocol/access.py`."""
 
         async def who(_: Nothing) -> tuple[object, ...]:
             try:
-                user = self._user(partner)
+                user = self._user(peer)
             except (NotAllowed, Unavailable) as error:
-                raise to_rpc_refusal(error, partner.version) from None
+                raise to_rpc_refusal(error, peer.version) from None
             return Identity(
                 user.name, int(user.operates), user.reads, user.writes, int(user.backs_up)
             ).compatible()
@@ -124,84 +122,82 @@ class RpcAuthorizer:
         async def all_(_: Nothing) -> ConnectedClients:
             now = asyncio.get_running_loop().time()
             found = [self._seen(each, now - since) for each, since in connected]
-            found += self._doorkeeper.nameless.lately(now)
+            found += self._authenticator.nameless.lately(now)
             found.sort(key=lambda caller: caller.stays)
             return ConnectedClients(len(found), tuple(found[:CALLERS_MAX]))
 
         return {WHO: rpc_handler(Nothing, who), CALLERS: rpc_handler(Nothing, all_)}
 
-    def _seen(self, partner: PeerInfo, seconds: float) -> ConnectedClient:
-        is_node = self.is_node(partner)
+    def _seen(self, peer: PeerInfo, seconds: float) -> ConnectedClient:
+        is_node = self.is_node(peer)
         try:
-            name = "" if is_node else self._user(partner).name
+            name = "" if is_node else self._user(peer).name
         except (NotAllowed, Unavailable):  # its connection is being closed
             name = ANYBODY
         stays = is_node or name != ANYBODY
-        return ConnectedClient(
-            name, partner.address, shown(partner.sender), int(seconds), int(stays)
-        )
+        return ConnectedClient(name, peer.address, shown(peer.sender), int(seconds), int(stays))
 
-    def _user(self, partner: PeerInfo) -> User:
-        return self._doorkeeper.known(_shown(partner), partner.names)
+    def _user(self, peer: PeerInfo) -> User:
+        return self._authenticator.known(_shown(peer), peer.names)
 
-    async def meet(self, partner: PeerInfo) -> None:
-        shown = partner.credential.startswith(tokens.TOKEN_SCHEME)
-        if self._only_nodes or not shown or self._doorkeeper.is_bootstrapping:
+    async def meet(self, peer: PeerInfo) -> None:
+        shown = peer.credential.startswith(tokens.TOKEN_SCHEME)
+        if self._only_nodes or not shown or self._authenticator.is_bootstrapping:
             return  # no need to query the controller
         try:
-            await self._doorkeeper.who(_shown(partner), partner.names)
+            await self._authenticator.who(_shown(peer), peer.names)
         except (NotAllowed, Unavailable) as error:
-            raise to_rpc_refusal(error, partner.version) from None
+            raise to_rpc_refusal(error, peer.version) from None
 
-    def caller(self, partner: PeerInfo) -> Caller | None:
+    def caller(self, peer: PeerInfo) -> Caller | None:
         guard = None
         if self._known is not None and not self._only_nodes:
-            guard = NodeGuard(partner.sender, partner.names, self._known)
+            guard = NodeGuard(peer.sender, peer.names, self._known)
         try:
-            if self._doorkeeper.is_bootstrapping or self.is_node(partner):
+            if self._authenticator.is_bootstrapping or self.is_node(peer):
                 return guard
             if self._only_nodes:
-                self._reject_unauthenticated(partner)
+                self._reject_unauthenticated(peer)
                 return None
-            if self._secret and partner.credential.startswith(tokens.NODE_SCHEME):
-                self._reject_unauthenticated(partner)  # report that its node secret is wrong
-            user = self._user(partner)
-            if user.operates or self._doorkeeper.users.is_open:
+            if self._secret and peer.credential.startswith(tokens.NODE_SCHEME):
+                self._reject_unauthenticated(peer)  # report that its node secret is wrong
+            user = self._user(peer)
+            if user.operates or self._authenticator.users.is_open:
                 return guard
             check(AccessRule.USER, user)
         except (NotAllowed, Unavailable) as error:
-            raise to_rpc_refusal(error, partner.version) from None
-        return RestrictedCalls(user, partner.version, self._keys, partial(self.denied, partner))
+            raise to_rpc_refusal(error, peer.version) from None
+        return RestrictedCalls(user, peer.version, self._keys, partial(self.denied, peer))
 
-    def _reject_unauthenticated(self, partner: PeerInfo) -> None:
+    def _reject_unauthenticated(self, peer: PeerInfo) -> None:
         """Reject a caller that acts as a node without having authenticated as one.
 
         Until the cluster has users, such a caller is accepted on ports that require no certificate.
         """
-        if self._doorkeeper.has_users:
+        if self._authenticator.has_users:
             raise NotAllowed(
-                f"{partner.sender!r:.64} failed to authenticate as a node of this cluster: "
+                f"{peer.sender!r:.64} failed to authenticate as a node of this cluster: "
                 "copy the file `node.secret` to it from another node"
             )
 
-    def is_node(self, partner: PeerInfo) -> bool:
+    def is_node(self, peer: PeerInfo) -> bool:
         """Return whether a peer has authenticated as a node."""
-        shown = partner.credential
+        shown = peer.credential
         if shown.startswith(tokens.TOKEN_SCHEME):
             return False  # a token takes precedence over the certificate
         if self._secret and shown.startswith(tokens.NODE_SCHEME):
-            of = self._cluster, partner.sender, partner.target
+            of = self._cluster, peer.sender, peer.target
             proofs = (tokens.node_proof(secret, *of) for secret in self._spellings)
             if any(hmac.compare_digest(shown, proof) for proof in proofs):
                 return True
-        return self._known is not None and is_node(partner.sender, partner.names, self._known)
+        return self._known is not None and is_node(peer.sender, peer.names, self._known)
 
 
-def _shown(partner: PeerInfo) -> Credential | None:
+def _shown(peer: PeerInfo) -> Credential | None:
     """Return the peer's token, or None if it sent none. Raise `WrongLogin` if it is malformed."""
-    if not partner.credential.startswith(tokens.TOKEN_SCHEME):
+    if not peer.credential.startswith(tokens.TOKEN_SCHEME):
         return None
-    token = read_token(partner.credential[1:].decode(errors="replace"))
+    token = read_token(peer.credential[1:].decode(errors="replace"))
     if token is None:
         raise WrongLogin
     return token

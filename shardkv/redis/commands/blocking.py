@@ -165,11 +165,11 @@ def _several(
 def xread(rows: Rows, args: Args) -> Reply:
     wanted = streams.parse_read_options(args, "XREAD")
     usable = _usable(rows, wanted.keys, Stream)
-    asked = args
+    arguments = args
     if len(usable) < len(wanted.keys):
         ids = [id for key, id in zip(wanted.keys, wanted.ids, strict=True) if key in usable]
-        asked = [*args[: len(args) - 2 * len(wanted.keys)], *usable, *ids]
-    found = streams.xread(rows, asked) if usable else NULL_ARRAY
+        arguments = [*args[: len(args) - 2 * len(wanted.keys)], *usable, *ids]
+    found = streams.xread(rows, arguments) if usable else NULL_ARRAY
     if wanted.block is None or not isinstance(found, NullArray):
         return found
     raise WouldBlock(

@@ -267,20 +267,20 @@ class GeoSearchOptions:
             found.sort(reverse=self.order == b"DESC")
         return found[: self.count or None]
 
-    def told(self, found: Sequence[GeoMatch]) -> Reply:
+    def as_reply(self, found: Sequence[GeoMatch]) -> Reply:
         if not self.tells:
             return [each.member for each in found]
         return [self._about(each) for each in found]
 
     def _about(self, found: GeoMatch) -> list[Reply]:
-        told: list[Reply] = [found.member]
+        described: list[Reply] = [found.member]
         if b"WITHDIST" in self.tells:
-            told.append(b"%.4f" % (found.meters / self.unit))
+            described.append(b"%.4f" % (found.meters / self.unit))
         if b"WITHHASH" in self.tells:
-            told.append(int(found.score))
+            described.append(int(found.score))
         if b"WITHCOORD" in self.tells:
-            told.append(list(decode_score(found.score)))
-        return told
+            described.append(list(decode_score(found.score)))
+        return described
 
 
 def _size(text: bytes, name: str) -> float:
@@ -355,7 +355,7 @@ def _answer(rows: Rows, search: GeoSearchOptions, key: bytes, command: str) -> R
         raise ErrorReply("ERR the ANY argument requires COUNT argument")
     value = rows.of(key, SortedSet) or SortedSet()
     if search.target is None:
-        return search.told(search.of(value))
+        return search.as_reply(search.of(value))
     if search.tells:
         raise ErrorReply(
             f"ERR {command} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"

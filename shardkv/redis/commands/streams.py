@@ -395,7 +395,7 @@ def xread(rows: Rows, args: Args) -> Reply:
     wanted = parse_read_options(args, "XREAD")
     rows.expect(wanted.keys)
     found = NamedPairs()
-    asked: list[tuple[bytes, Stream | None, Id]] = []
+    requested: list[tuple[bytes, Stream | None, Id]] = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
         stream = rows.of(key, Stream)
         if text == b">":
@@ -404,9 +404,9 @@ def xread(rows: Rows, args: Args) -> Reply:
                 " <group> <consumer> option."
             )
         last = FIRST if stream is None else stream.last
-        asked.append((key, stream, last if text == b"$" else parse_id(text)))
+        requested.append((key, stream, last if text == b"$" else parse_id(text)))
     steps = 0
-    for key, stream, after in asked:
+    for key, stream, after in requested:
         if stream is not None and (entries := stream.after(after, wanted.count)):
             check_steps(steps := steps + ENTRY_STEPS * len(entries))
             found.append((key, _entries_reply(entries)))
@@ -426,7 +426,7 @@ def resolve_last_ids(rows: Rows, args: Args) -> Args:
 def xreadgroup(rows: Rows, args: Args) -> Reply:
     wanted = parse_read_options(args, "XREADGROUP")
     rows.expect(wanted.keys)
-    asked: list[tuple[bytes, Stream, Group, Id | None]] = []
+    requested: list[tuple[bytes, Stream, Group, Id | None]] = []
     for key, text in zip(wanted.keys, wanted.ids, strict=True):
         stream = rows.of(key, Stream)
         group = None if stream is None else stream.groups.get(wanted.group)
@@ -441,12 +441,12 @@ def xreadgroup(rows: Rows, args: Args) -> Reply:
                 " history of this consumer by specifying a proper ID, or use the > ID to get new"
                 " messages. The $ ID would just return an empty result set."
             )
-        asked.append((key, stream, group, None if text == b">" else parse_id(text)))
+        requested.append((key, stream, group, None if text == b">" else parse_id(text)))
     found = NamedPairs()
     # This is checked in advance, because a command that fails must not have delivered anything.
-    counts = [_deliverable(stream, group, wanted, after) for _, stream, group, after in asked]
+    counts = [_deliverable(stream, group, wanted, after) for _, stream, group, after in requested]
     check_steps(ENTRY_STEPS * sum(counts))
-    for key, stream, group, after in asked:
+    for key, stream, group, after in requested:
         if after is not None:
             found.append((key, _history(stream, wanted, after)))
         elif entries := stream.after(group.last, wanted.count):
@@ -843,7 +843,7 @@ def _about(stream: Stream, words: Args) -> Reply:
         if len(words) == 3:
             count = integer(words[2])
             count = 10 if count < 0 else count
-    told: dict[bytes, Reply] = {
+    described: dict[bytes, Reply] = {
         b"length": len(stream),
         b"radix-tree-keys": -(-len(stream) // NODE_ENTRIES),
         b"radix-tree-nodes": -(-len(stream) // NODE_ENTRIES) + 1,
@@ -857,13 +857,13 @@ def _about(stream: Stream, words: Args) -> Reply:
         if length := len(stream):
             ends = _entries_reply(stream.entries.slices([(0, 1), (length - 1, length)]))
         return {
-            **told,
+            **described,
             b"groups": len(stream.groups),
             b"first-entry": ends[0],
             b"last-entry": ends[1],
         }
     return {
-        **told,
+        **described,
         b"entries": _entries_reply(stream.after(FIRST, count or None)),
         b"groups": [
             _about_group(stream, name, group, count or None)

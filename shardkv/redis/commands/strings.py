@@ -17,7 +17,7 @@ NOT_A_FLOAT: Final = "ERR value is not a valid float"
 UNITS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")
 DIGITS_MAX: Final = 310
 """Maximum decimal exponent of a float, which covers the range of a double."""
-LIFE_SECONDS_MAX: Final = TTL_SECONDS_MAX - 60
+EXPIRE_SECONDS_MAX: Final = TTL_SECONDS_MAX - 60
 """Longer TTLs are clamped to this value, which the store accepts even after rounding.
 
 Applications often use 2**31 seconds to mean "a long time".
@@ -83,7 +83,7 @@ def expiry_time(unit: bytes, count: int, now: float, command: str) -> float:
     since = now * 1000 if unit in (b"EX", b"PX") else 0.0
     if not -INTEGER_MAX <= ms <= INTEGER_MAX - since:
         raise ErrorReply(f"ERR invalid expire time in '{command}' command")
-    return min(now + ms / 1000 if since else ms / 1000, now + LIFE_SECONDS_MAX)
+    return min(now + ms / 1000 if since else ms / 1000, now + EXPIRE_SECONDS_MAX)
 
 
 def get(rows: Rows, args: Args) -> Reply:

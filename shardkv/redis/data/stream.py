@@ -162,10 +162,10 @@ class Stream(Value):
             yield ("XADD", text_of(id), *fields)
         yield from self.metadata()
         for name in self.groups:
-            alike: dict[Pending, list[bytes]] = {}
+            by_state: dict[Pending, list[bytes]] = {}
             for id, pending in self.pending(name):
-                alike.setdefault(pending, []).append(text_of(id))
-            for pending, ids in alike.items():
+                by_state.setdefault(pending, []).append(text_of(id))
+            for pending, ids in by_state.items():
                 yield ("XCLAIM", name, *pending, *ids)
 
     def metadata(self) -> Iterator[Effect]:

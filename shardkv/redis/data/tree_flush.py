@@ -63,7 +63,7 @@ def _open_heaviest(tree: Tree) -> None:
         nodes = tree.open([child for child in chosen if child.count or height], height)
         for child in chosen:
             tree.drop_segment(child)
-        neighbors = [child for branch in level for child in _merge_partners(branch)]
+        neighbors = [child for branch in level for child in _merge_neighbors(branch)]
         tree.open(neighbors, height)
         for child in neighbors:
             if child.number is not None and child.node is not None:  # It may be listed twice.
@@ -87,7 +87,7 @@ def _heaviest(branch: Branch, budget: int) -> Iterator[Child]:
             yield child
 
 
-def _merge_partners(branch: Branch) -> Iterator[Child]:
+def _merge_neighbors(branch: Branch) -> Iterator[Child]:
     """Yield a neighbor of each rewritten child that is less than a quarter full."""
     live = [child for child in branch.children if child.count]
     for at, child in enumerate(live if len(live) > 1 else ()):

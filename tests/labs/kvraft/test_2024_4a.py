@@ -22,7 +22,7 @@ pytestmark = pytest.mark.release  # `make test` plays the same lab of 2025
 
 
 def test_basic_4a(play: Play) -> None:
-    play(partial(many_strings, trouble=FaultOptions(clients=1)))
+    play(partial(many_strings, plan=FaultOptions(clients=1)))
 
 
 def test_speed_4a(play: Play) -> None:
@@ -30,11 +30,11 @@ def test_speed_4a(play: Play) -> None:
 
 
 def test_concurrent_4a(play: Play) -> None:
-    play(partial(many_strings, trouble=FaultOptions(clients=5)))
+    play(partial(many_strings, plan=FaultOptions(clients=5)))
 
 
 def test_unreliable_4a(play: Play) -> None:
-    play(partial(many_strings, trouble=FaultOptions(clients=5)), reliable=False)
+    play(partial(many_strings, plan=FaultOptions(clients=5)), reliable=False)
 
 
 def test_unreliable_one_key_4a(play: Play) -> None:
@@ -63,34 +63,34 @@ def test_one_partition_4a(play: Play) -> None:
 
 
 def test_many_partitions_one_client_4a(play: Play) -> None:
-    play(partial(many_strings, trouble=FaultOptions(clients=1, partitions=True)))
+    play(partial(many_strings, plan=FaultOptions(clients=1, partitions=True)))
 
 
 def test_many_partitions_many_clients_4a(play: Play) -> None:
-    play(partial(many_strings, trouble=FaultOptions(clients=5, partitions=True)))
+    play(partial(many_strings, plan=FaultOptions(clients=5, partitions=True)))
 
 
 def test_persist_one_client_4a(play: Play) -> None:
-    play(partial(many_strings, trouble=FaultOptions(clients=1, crash=True)))
+    play(partial(many_strings, plan=FaultOptions(clients=1, crash=True)))
 
 
 def test_persist_concurrent_4a(play: Play) -> None:
-    play(partial(many_strings, trouble=FaultOptions(clients=5, crash=True)))
+    play(partial(many_strings, plan=FaultOptions(clients=5, crash=True)))
 
 
 def test_persist_concurrent_unreliable_4a(play: Play) -> None:
-    play(partial(many_strings, trouble=FaultOptions(clients=5, crash=True)), reliable=False)
+    play(partial(many_strings, plan=FaultOptions(clients=5, crash=True)), reliable=False)
 
 
 def test_persist_partition_4a(play: Play) -> None:
-    play(partial(many_strings, trouble=FaultOptions(clients=5, crash=True, partitions=True)))
+    play(partial(many_strings, plan=FaultOptions(clients=5, crash=True, partitions=True)))
 
 
 def test_persist_partition_unreliable_4a(play: Play) -> None:
-    trouble = FaultOptions(clients=5, crash=True, partitions=True)
-    play(partial(many_strings, trouble=trouble), reliable=False)
+    plan = FaultOptions(clients=5, crash=True, partitions=True)
+    play(partial(many_strings, plan=plan), reliable=False)
 
 
 def test_persist_partition_unreliable_linearizable_4a(play: Play) -> None:
-    trouble = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
-    play(partial(many_strings, trouble=trouble), servers=7, reliable=False)
+    plan = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
+    play(partial(many_strings, plan=plan), servers=7, reliable=False)

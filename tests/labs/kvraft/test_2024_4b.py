@@ -70,34 +70,34 @@ def test_speed_4b(play: Play) -> None:
 
 
 def test_snapshot_recover_4b(play: Play) -> None:
-    trouble = FaultOptions(clients=1, crash=True)
-    play(partial(many_strings, trouble=trouble), maxraftstate=MAXRAFTSTATE)
+    plan = FaultOptions(clients=1, crash=True)
+    play(partial(many_strings, plan=plan), maxraftstate=MAXRAFTSTATE)
 
 
 def test_snapshot_recover_many_clients_4b(play: Play) -> None:
-    trouble = FaultOptions(clients=20, crash=True)
-    play(partial(many_strings, trouble=trouble), maxraftstate=MAXRAFTSTATE)
+    plan = FaultOptions(clients=20, crash=True)
+    play(partial(many_strings, plan=plan), maxraftstate=MAXRAFTSTATE)
 
 
 def test_snapshot_unreliable_4b(play: Play) -> None:
-    trouble = FaultOptions(clients=5)
-    play(partial(many_strings, trouble=trouble), reliable=False, maxraftstate=MAXRAFTSTATE)
+    plan = FaultOptions(clients=5)
+    play(partial(many_strings, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
 def test_snapshot_unreliable_recover_4b(play: Play) -> None:
-    trouble = FaultOptions(clients=5, crash=True)
-    play(partial(many_strings, trouble=trouble), reliable=False, maxraftstate=MAXRAFTSTATE)
+    plan = FaultOptions(clients=5, crash=True)
+    play(partial(many_strings, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
 def test_snapshot_unreliable_recover_concurrent_partition_4b(play: Play) -> None:
-    trouble = FaultOptions(clients=5, crash=True, partitions=True)
-    play(partial(many_strings, trouble=trouble), reliable=False, maxraftstate=MAXRAFTSTATE)
+    plan = FaultOptions(clients=5, crash=True, partitions=True)
+    play(partial(many_strings, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
 def test_snapshot_unreliable_recover_concurrent_partition_linearizable_4b(play: Play) -> None:
-    trouble = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
+    plan = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
     play(
-        partial(many_strings, trouble=trouble),
+        partial(many_strings, plan=plan),
         servers=7,
         reliable=False,
         maxraftstate=MAXRAFTSTATE,

@@ -18,7 +18,7 @@ EDITION = Edition.E2025
 
 @pytest.mark.slow
 def test_basic_4b(play: Play) -> None:
-    play(partial(many_versioned, trouble=FaultOptions(clients=1)))
+    play(partial(many_versioned, plan=FaultOptions(clients=1)))
 
 
 @pytest.mark.release
@@ -28,12 +28,12 @@ def test_speed_4b(play: Play) -> None:
 
 @pytest.mark.release
 def test_concurrent_4b(play: Play) -> None:
-    play(partial(many_versioned, trouble=FaultOptions(clients=5)))
+    play(partial(many_versioned, plan=FaultOptions(clients=5)))
 
 
 @pytest.mark.release
 def test_unreliable_4b(play: Play) -> None:
-    play(partial(many_versioned, trouble=FaultOptions(clients=5)), reliable=False)
+    play(partial(many_versioned, plan=FaultOptions(clients=5)), reliable=False)
 
 
 def test_one_partition_4b(play: Play) -> None:
@@ -42,40 +42,40 @@ def test_one_partition_4b(play: Play) -> None:
 
 @pytest.mark.release
 def test_many_partitions_one_client_4b(play: Play) -> None:
-    play(partial(many_versioned, trouble=FaultOptions(clients=1, partitions=True)))
+    play(partial(many_versioned, plan=FaultOptions(clients=1, partitions=True)))
 
 
 @pytest.mark.release
 def test_many_partitions_many_clients_4b(play: Play) -> None:
-    play(partial(many_versioned, trouble=FaultOptions(clients=5, partitions=True)))
+    play(partial(many_versioned, plan=FaultOptions(clients=5, partitions=True)))
 
 
 def test_persist_one_client_4b(play: Play) -> None:
-    play(partial(many_versioned, trouble=FaultOptions(clients=1, crash=True)))
+    play(partial(many_versioned, plan=FaultOptions(clients=1, crash=True)))
 
 
 @pytest.mark.release
 def test_persist_concurrent_4b(play: Play) -> None:
-    play(partial(many_versioned, trouble=FaultOptions(clients=5, crash=True)))
+    play(partial(many_versioned, plan=FaultOptions(clients=5, crash=True)))
 
 
 @pytest.mark.slow
 def test_persist_concurrent_unreliable_4b(play: Play) -> None:
-    play(partial(many_versioned, trouble=FaultOptions(clients=5, crash=True)), reliable=False)
+    play(partial(many_versioned, plan=FaultOptions(clients=5, crash=True)), reliable=False)
 
 
 @pytest.mark.release
 def test_persist_partition_4b(play: Play) -> None:
-    play(partial(many_versioned, trouble=FaultOptions(clients=5, crash=True, partitions=True)))
+    play(partial(many_versioned, plan=FaultOptions(clients=5, crash=True, partitions=True)))
 
 
 @pytest.mark.release
 def test_persist_partition_unreliable_4b(play: Play) -> None:
-    trouble = FaultOptions(clients=5, crash=True, partitions=True)
-    play(partial(many_versioned, trouble=trouble), reliable=False)
+    plan = FaultOptions(clients=5, crash=True, partitions=True)
+    play(partial(many_versioned, plan=plan), reliable=False)
 
 
 @pytest.mark.release
 def test_persist_partition_unreliable_linearizable_4b(play: Play) -> None:
-    trouble = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
-    play(partial(many_versioned, trouble=trouble), servers=7, reliable=False)
+    plan = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
+    play(partial(many_versioned, plan=plan), servers=7, reliable=False)

@@ -74,39 +74,39 @@ def test_speed_4c(play: Play) -> None:
 
 
 def test_snapshot_recover_4c(play: Play) -> None:
-    trouble = FaultOptions(clients=1, crash=True)
-    play(partial(many_versioned, trouble=trouble), maxraftstate=MAXRAFTSTATE)
+    plan = FaultOptions(clients=1, crash=True)
+    play(partial(many_versioned, plan=plan), maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
 def test_snapshot_recover_many_clients_4c(play: Play) -> None:
-    trouble = FaultOptions(clients=20, crash=True)
-    play(partial(many_versioned, trouble=trouble), maxraftstate=MAXRAFTSTATE)
+    plan = FaultOptions(clients=20, crash=True)
+    play(partial(many_versioned, plan=plan), maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
 def test_snapshot_unreliable_4c(play: Play) -> None:
-    trouble = FaultOptions(clients=5)
-    play(partial(many_versioned, trouble=trouble), reliable=False, maxraftstate=MAXRAFTSTATE)
+    plan = FaultOptions(clients=5)
+    play(partial(many_versioned, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
 def test_snapshot_unreliable_recover_4c(play: Play) -> None:
-    trouble = FaultOptions(clients=5, crash=True)
-    play(partial(many_versioned, trouble=trouble), reliable=False, maxraftstate=MAXRAFTSTATE)
+    plan = FaultOptions(clients=5, crash=True)
+    play(partial(many_versioned, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
 def test_snapshot_unreliable_recover_concurrent_partition_4c(play: Play) -> None:
-    trouble = FaultOptions(clients=5, crash=True, partitions=True)
-    play(partial(many_versioned, trouble=trouble), reliable=False, maxraftstate=MAXRAFTSTATE)
+    plan = FaultOptions(clients=5, crash=True, partitions=True)
+    play(partial(many_versioned, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
 @pytest.mark.release
 def test_snapshot_unreliable_recover_concurrent_partition_linearizable_4c(play: Play) -> None:
-    trouble = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
+    plan = FaultOptions(clients=15, crash=True, partitions=True, random_keys=True)
     play(
-        partial(many_versioned, trouble=trouble),
+        partial(many_versioned, plan=plan),
         servers=7,
         reliable=False,
         maxraftstate=MAXRAFTSTATE,

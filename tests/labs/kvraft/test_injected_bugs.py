@@ -122,7 +122,7 @@ ALL_AT_ONCE = FaultOptions(clients=5, crash=True, partitions=True)
     [
         pytest.param(
             do_again_what_is_repeated, Edition.E2024,
-            partial(many_strings, trouble=FaultOptions(clients=5)), NEVER,
+            partial(many_strings, plan=FaultOptions(clients=5)), NEVER,
             id="repeated requests are done again",
         ),
         pytest.param(
@@ -131,23 +131,23 @@ ALL_AT_ONCE = FaultOptions(clients=5, crash=True, partitions=True)
         ),
         pytest.param(
             leave_sessions_out_of_snapshots, Edition.E2024,
-            partial(many_strings, trouble=ALL_AT_ONCE), MAXRAFTSTATE,
+            partial(many_strings, plan=ALL_AT_ONCE), MAXRAFTSTATE,
             id="snapshots without sessions",
         ),
         pytest.param(
             put_at_any_version, Edition.E2025,
-            partial(many_versioned, trouble=FaultOptions(clients=5)), NEVER,
+            partial(many_versioned, plan=FaultOptions(clients=5)), NEVER,
             id="puts that look at no version",
         ),
         pytest.param(
             forget_what_the_entry_has_written, Edition.E2025,
-            partial(many_versioned, trouble=FaultOptions(clients=5)), NEVER,
+            partial(many_versioned, plan=FaultOptions(clients=5)), NEVER,
             id="commands of one entry do not see each other",
             marks=pytest.mark.release,
         ),
         pytest.param(
             never_cut_a_log, Edition.E2024,
-            partial(many_strings, trouble=FaultOptions(clients=5)), MAXRAFTSTATE,
+            partial(many_strings, plan=FaultOptions(clients=5)), MAXRAFTSTATE,
             id="logs that grow for ever", marks=pytest.mark.release,
         ),
         pytest.param(

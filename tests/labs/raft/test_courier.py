@@ -38,13 +38,13 @@ class Pair:
             end = self.network.make_end(f"{me}->{other}")
             self.network.connect(end.name, other)
             self.network.enable(end.name, True)
-            courier = CallSender(
+            sender = CallSender(
                 {f"s{other}": end},
                 FrameCodec(CLUSTER, NodeId(f"s{me}"), f"s{me}"),
-                lambda parcel, _, me=me: self.heard[me].append(parcel.content),  # type: ignore[misc]
+                lambda envelope, _, me=me: self.heard[me].append(envelope.content),  # type: ignore[misc]
             )
-            self.couriers.append(courier)
-            self.network.add_server(me, LabServer({METHOD: courier.handle}))
+            self.couriers.append(sender)
+            self.network.add_server(me, LabServer({METHOD: sender.handle}))
 
     async def say(self, me: int, content: AnyMessage | SnapshotChunk | ChunkReply) -> None:
         self.couriers[me].post(f"s{1 - me}", Envelope(GID, UUID, content))

@@ -55,7 +55,7 @@ def forget_term_and_vote(patch: pytest.MonkeyPatch) -> None:
 def commit_entries_of_older_terms(patch: pytest.MonkeyPatch) -> None:
     def figure_8(self: Replication) -> bool:
         state = self._state
-        agreed = Index(state.electorate.committed(self.match))
+        agreed = Index(state.voter_config.committed(self.match))
         if agreed <= state.commit:
             return False
         state.commit_to(agreed)
@@ -116,7 +116,7 @@ def count_what_is_not_on_disk(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Log, "append", hasty)
 
 
-async def trouble(cluster: RaftCluster) -> None:
+async def plan(cluster: RaftCluster) -> None:
     """Commands, crashes and partitions, 300 rounds of them."""
     rng = cluster.rng
     for _ in range(300):
@@ -136,14 +136,14 @@ async def trouble(cluster: RaftCluster) -> None:
             cluster.connect(i)
 
 
-def troubled(seed: int) -> None:
+def with_faults(seed: int) -> None:
     async def main() -> None:
         cluster = RaftCluster(
             3, seed=str(seed), edition=Edition.E2024, reliable=False, snapshots=False
         )
         async with cluster:
             cluster.set_long_reordering(seed % 2 == 0)
-            await trouble(cluster)
+            await plan(cluster)
 
     run(main(), seed=seed)
 
@@ -151,7 +151,7 @@ def troubled(seed: int) -> None:
 @pytest.mark.slow
 def test_a_sound_group_in_trouble_breaks_nothing() -> None:
     for seed in range(5):
-        troubled(seed)
+        with_faults(seed)
 
 
 @pytest.mark.slow
@@ -175,7 +175,7 @@ def test_a_broken_safeguard_is_caught(
 
     for seed in range(SEEDS):
         try:
-            troubled(seed)
+            with_faults(seed)
         except Unhandled as failure:
             assert isinstance(failure.__cause__, InvariantBroken | LabFailure | AssertionError)
             if isinstance(failure.__cause__, InvariantBroken):

@@ -18,7 +18,7 @@ ALONE = Membership((Member(ReplicaId(1001), NodeId("n1"), "a"),), next_id=Replic
 async def born_again(store: LogStore) -> None:
     store.hard_state(G1)
     loaded(store)
-    await store.rebirth(REBORN, ALONE)
+    await store.recreate_group(REBORN, ALONE)
 
 
 def test_the_log_goes_on_under_the_other_uuid_with_one_voter() -> None:
@@ -29,7 +29,7 @@ def test_the_log_goes_on_under_the_other_uuid_with_one_voter() -> None:
         store = await storage.reopen(await one_group(storage, "1 1 2", term=4))
         before = loaded(store)
 
-        await store.rebirth(REBORN, ALONE)
+        await store.recreate_group(REBORN, ALONE)
         store = await storage.crash(store)
 
         assert store.replicas() == [REBORN]
@@ -67,12 +67,12 @@ def test_a_crash_leaves_it_as_it_was_or_as_it_is_to_be(turns: int) -> None:
         storage = Storage()
         store = await storage.reopen(await one_group(storage, "1 1 2", term=4))
         entries = loaded(store)
-        rebirth = asyncio.ensure_future(store.rebirth(REBORN, ALONE))
+        recreate_group = asyncio.ensure_future(store.recreate_group(REBORN, ALONE))
         for _ in range(turns):
             await asyncio.sleep(0.00005)
         store = await storage.crash(store)
-        rebirth.cancel()
-        await asyncio.gather(rebirth, return_exceptions=True)
+        recreate_group.cancel()
+        await asyncio.gather(recreate_group, return_exceptions=True)
 
         reborn = store.replicas() == [REBORN]
         if reborn:
@@ -95,12 +95,12 @@ def test_a_vote_under_way_is_promised_under_the_id_that_gave_it() -> None:
         store = await storage.reopen(await one_group(storage, "1", term=4))
         loaded(store)
         voted = store.save(G1, vote(6, 1), [])
-        rebirth = asyncio.ensure_future(store.rebirth(REBORN, ALONE))
+        recreate_group = asyncio.ensure_future(store.recreate_group(REBORN, ALONE))
         await asyncio.sleep(moments * 0.00005)
         store = await storage.crash(store)
         voted.cancel()
-        rebirth.cancel()
-        await asyncio.gather(rebirth, return_exceptions=True)
+        recreate_group.cancel()
+        await asyncio.gather(recreate_group, return_exceptions=True)
 
         reborn = store.replicas() == [REBORN]
         assert reborn or store.replicas() == [record()]

@@ -120,7 +120,7 @@ def test_a_database_closes_while_space_is_given_back(tmp_path: Path) -> None:
         end_runs(disk)
         await idle(disk._worker)
         await asyncio.sleep(0)  # what the thread has told is heard
-        assert disk._reclaimer._tidier is not None
+        assert disk._reclaimer._worker is not None
         await disk.close()
         disk = LevelDB.open(tmp_path, trust_log=False)
         assert keys(disk) == []
@@ -136,7 +136,7 @@ def test_no_space_is_given_back_once_the_database_closes(tmp_path: Path) -> None
         end_runs(disk)
         await disk.close()
         await asyncio.sleep(0)
-        assert disk._reclaimer._tidier is None
+        assert disk._reclaimer._worker is None
 
     asyncio.run(main())
 
@@ -206,7 +206,7 @@ def test_what_was_deleted_here_and_there_is_given_back_where_the_disk_is_full(
                 await asyncio.sleep(0.02)
         assert len(keys(disk)) == 1 + count // 5
 
-        asked = disk._reclaimer._tidier
+        asked = disk._reclaimer._worker
         assert asked is not None
         await idle(asked)
         disk._reclaimer._reclaim_from = 0.0
@@ -592,18 +592,18 @@ def test_a_writer_that_outruns_leveldb_is_asked_to_wait(
         goes_on = Event()
         disk._worker.submit(lambda: assert_true(goes_on.wait(60)), lambda error: None)
         written = 0
-        while disk.relief is None:
+        while disk.backpressure is None:
             disk.write([(b"%d" % written, bytes(100))])
             written += 1
         assert 30 < written < 60
         disk.write([(b"more", b"")])  # who cannot wait need not
-        relief = disk.relief
+        backpressure = disk.backpressure
         await asyncio.sleep(0.01)
-        assert not relief.done()
+        assert not backpressure.done()
 
         goes_on.set()
-        await relief
-        assert disk.relief is None
+        await backpressure
+        assert disk.backpressure is None
         await disk.flush()
         assert len(keys(disk)) == written + 1
         await disk.close()
@@ -625,7 +625,7 @@ def test_a_writer_that_leveldb_keeps_up_with_is_never_asked_to_wait(
         disk = LevelDB.create(tmp_path / "db")
         for number in range(100):
             disk.write([(b"%d" % number, bytes(100))])
-            assert disk.relief is None
+            assert disk.backpressure is None
             if number % 10 == 9:
                 await disk.flush()
         await disk.close()
@@ -709,7 +709,7 @@ def test_a_writer_is_asked_to_wait_also_where_ranges_hand_over_what_gathers(
         for number in range(100):
             disk.write([(b"%d" % number, bytes(100))])
             disk._hand_over()
-        assert disk.relief is not None
+        assert disk.backpressure is not None
         goes_on.set()
         await disk.close()
 

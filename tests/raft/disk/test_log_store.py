@@ -507,7 +507,7 @@ def test_a_promise_names_no_replica_that_is_gone() -> None:
         storage.drive.crash()
         promise = find_promise([storage.drive.slot(name) for name in SLOTS]).promise
         assert promise is not None
-        assert promise.vows == ((G2, ReplicaId(1), vote(1, 1)),)
+        assert promise.promises == ((G2, ReplicaId(1), vote(1, 1)),)
 
     run(main())
 

@@ -280,9 +280,9 @@ def test_a_promise_beside_the_log_s_sync_makes_a_healthy_node_look_guilty(
     sync = LogStore._sync
 
     def beside(self: LogStore, group, rows, hard_state, entries=(), **more):  # type: ignore[no-untyped-def]
-        self._keeper.synced(self._number + 1)
+        self._promise_writer.synced(self._number + 1)
         if hard_state is not None:
-            self._keeper.record_vote(group.record.gid, group.record.replica, hard_state)
+            self._promise_writer.record_vote(group.record.gid, group.record.replica, hard_state)
         return sync(self, group, rows, hard_state, entries, **more)
 
     monkeypatch.setattr(LogStore, "_sync", beside)

@@ -119,7 +119,7 @@ def test_a_vow_made_while_a_promise_is_written_waits_for_the_next_one() -> None:
         assert drive.syncs == 2
         promise = find_promise(slots).promise
         assert promise is not None
-        assert promise.vows == (
+        assert promise.promises == (
             ReplicaPromise(G1, ReplicaId(1), vote(2)),
             ReplicaPromise(G2, ReplicaId(1), vote(1)),
         )

@@ -122,7 +122,10 @@ def test_a_starting_node_responds_as_the_table_says(tmp_path: Path) -> None:
                 with pytest.raises(Refused) as refusal:
                     await wire.call_handlers[name](b"")
                 assert refusal.value.code == "UNAVAILABLE"
-            return {*wire.call_handlers, *wire._judge.own(PeerInfo("", "", 2, b"", (), ""), ())}
+            return {
+                *wire.call_handlers,
+                *wire._authorizer.own(PeerInfo("", "", 2, b"", (), ""), ()),
+            }
         finally:
             await node.stop(hand_over=False)
 

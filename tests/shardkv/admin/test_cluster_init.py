@@ -154,7 +154,7 @@ def test_a_founding_that_dies_anywhere_is_finished_by_the_next(
         with pytest.raises(Died):
             prepare(plan(tmp_path))
 
-    begun = tmp_path / admin_founding.FOUNDING
+    begun = tmp_path / admin_founding.BOOTSTRAP_FILE
     cluster = cluster_file.read(begun).cluster if begun.exists() else None
     made = prepare(plan(tmp_path))
     assert cluster in (None, made.cluster)

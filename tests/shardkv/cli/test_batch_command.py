@@ -108,7 +108,7 @@ def test_keys_of_several_shards_are_done_shard_by_shard_and_it_is_said_which_fai
     with pytest.raises(
         Failure, match=r"1 of 2 shards succeeded and were not rolled back, 1 failed: '\{u\}b'"
     ) as end:
-        transactions._judge(parts)
+        transactions._raise_if_failed(parts)
     assert (end.value.status, end.value.code) == (Exit.REFUSED, "VersionMismatch")
 
 
@@ -129,7 +129,7 @@ def test_what_nobody_knows_weighs_most_and_ends_with_3() -> None:
     assert "2 operations, outcome unknown (all or nothing)" in transactions._as_text(parts)
     assert transactions._as_json(parts)["shards"][0]["done"] is None
     with pytest.raises(Failure) as end:
-        transactions._judge(parts)
+        transactions._raise_if_failed(parts)
     assert end.value.status == Exit.UNKNOWN
 
     some: list[ShardBatch] = []
@@ -137,7 +137,7 @@ def test_what_nobody_knows_weighs_most_and_ends_with_3() -> None:
     for error in errors:
         some.append(ShardBatch(1, (Put(b"k", b"v"),), error=error))
     with pytest.raises(Failure, match="0 of 2 shards succeeded") as end:
-        transactions._judge(some)
+        transactions._raise_if_failed(some)
     assert (end.value.status, end.value.code) == (Exit.UNKNOWN, "OutcomeUnknown")
 
 

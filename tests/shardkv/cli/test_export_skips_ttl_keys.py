@@ -81,7 +81,7 @@ def test_permanent_keys_are_exported_without_a_request_each(
     async def main() -> None:
         async with aio.open(":memory:") as kv:
             await kv.put_many({"a": "1", "b": "2"})
-            monkeypatch.delattr(type(kv), "life")
+            monkeypatch.delattr(type(kv), "get_ttl")
             assert len([row async for row in with_ttls(kv, kv.list_for_export(b""))]) == 2
 
     asyncio.run(main())

@@ -300,7 +300,7 @@ def test_a_groups_row_names_its_voters_that_are_silent_too() -> None:
     n3 = n1._replace(node="n3", client="n3:0", replicas=())  # its disk is new
     homes = (NodeLocation("n2", "n2:0", "./data/n2"),)
     found = Survey({"n1": n1, "n2": None, "n3": n3}, {"n2": Unreachable("refused")}, None, homes)
-    assert StatusView(found, None, [], at=NOW).troubles() == [
+    assert StatusView(found, None, [], at=NOW).problems() == [
         "n2 is not responding: if it is down, start it with `shardkv node --data ./data/n2`"
     ]
     out = io.StringIO()
@@ -318,7 +318,7 @@ def test_what_nodes_found_wrong_is_shown_once_and_counts_as_trouble() -> None:
     Console(file=out, width=120).print(picture.render())
 
     assert out.getvalue().count(text) == 1
-    assert text in picture.troubles()
+    assert text in picture.problems()
     assert picture.as_json()["differences"] == [text]
 
 

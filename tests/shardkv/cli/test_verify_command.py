@@ -48,6 +48,6 @@ def test_the_worst_group_decides_the_exit_status() -> None:
     skipped = Comparison(group=group, held=held, skipped={"n3": "it does not answer"})
 
     assert status_of([alike, alike]) == 0
-    for unknown in (skipped, Comparison(group=group, trouble="it has no leader")):
+    for unknown in (skipped, Comparison(group=group, failure="it has no leader")):
         assert status_of([alike, unknown]) == status_of([unknown, alike]) == 3
         assert status_of([unknown, differs, alike]) == 1

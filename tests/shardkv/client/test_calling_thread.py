@@ -345,7 +345,7 @@ def test_a_write_that_a_stopping_node_rejects_fails_definitely(world: World) -> 
 
     def was_rejected_again() -> bool:
         is_waiting = any(write.sent > 1 and not write.in_flight for write in engine._pending)
-        return is_waiting and stopping.address in engine._links[1].trouble
+        return is_waiting and stopping.address in engine._links[1].failure
 
     async def expire() -> None:
         await until(was_rejected_again)
@@ -508,7 +508,7 @@ def test_close_wakes_a_thread_that_waits_for_a_reply(world: World) -> None:
 
     world.hooks.append(hold)
     with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as thread:
-        patch.setattr(world.kv._own.engine._links[1], "_patience", 60.0)
+        patch.setattr(world.kv._own.engine._links[1], "_attempt_timeout", 60.0)
         patch.setattr(leader_link, "CALL_SECONDS", 60.0)
         offers: list[Offer] = []  # like a hung node, this one does not close its sockets
         patch.setattr(Offer, "close", lambda offer: offers.append(offer))

@@ -708,11 +708,11 @@ def test_idle_sessions_are_let_go_one_after_the_other() -> None:
 
 def test_an_opened_session_ends_the_trouble_of_opening_one() -> None:
     sessions = ShardSessions()
-    sessions.trouble = "the table is full"
+    sessions.failure = "the table is full"
 
     sessions.opened(SessionId(1), 0.0)
 
-    assert sessions.trouble == ""
+    assert sessions.failure == ""
 
 
 def test_a_late_session_leaves_the_question_for_another_open() -> None:

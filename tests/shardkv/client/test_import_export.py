@@ -47,7 +47,7 @@ def test_keys_and_ttls_are_restored(kv: shardkv.Store, tmp_path: Path, name: str
 def test_a_key_that_is_rewritten_continuously_is_exported_with_the_ttl_of_its_value(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    life, hours = aio.Store.life, iter(range(2, 10))
+    life, hours = aio.Store.get_ttl, iter(range(2, 10))
 
     async def rewriting(kv: aio.Store, key: bytes) -> TtlResult:
         ttl = next(hours)
@@ -61,7 +61,7 @@ def test_a_key_that_is_rewritten_continuously_is_exported_with_the_ttl_of_its_va
         assert row.value is not None and ttl is not None
         assert int(row.value) == round(ttl / 3600) > 1
 
-    monkeypatch.setattr(aio.Store, "life", rewriting)
+    monkeypatch.setattr(aio.Store, "get_ttl", rewriting)
     asyncio.run(main())
 
 

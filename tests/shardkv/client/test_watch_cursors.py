@@ -12,8 +12,8 @@ from shardkv.protocol.change_feed import (
     ROWS,
     CaughtUp,
     ChangeFeedReply,
+    ChangeFeedRequest,
     HistoryLost,
-    NewsQuestion,
     ShardChanges,
     WatchPosition,
     decode_feed_request,
@@ -165,7 +165,9 @@ def test_a_lower_version_is_a_change(version: int) -> None:
 
 @pytest.mark.parametrize("shard", [0, 7, 8])
 def test_a_cursor_in_the_first_epoch_survives_encoding(shard: int) -> None:
-    request = NewsQuestion(A, 1, 0, b"", False, (WatchPosition((ShardId(shard),), Mark(0, 9)),))
+    request = ChangeFeedRequest(
+        A, 1, 0, b"", False, (WatchPosition((ShardId(shard),), Mark(0, 9)),)
+    )
 
     assert decode_feed_request(encode_feed_request(request)) == request
 

@@ -11,7 +11,7 @@ from shardkv.client import watch_state, watches
 from shardkv.client.listing import visible
 from shardkv.client.watches import Watch
 from shardkv.errors import Unavailable
-from shardkv.protocol.change_feed import NewsQuestion
+from shardkv.protocol.change_feed import ChangeFeedRequest
 from shardkv.server import change_feed
 from shardkv.server.change_feed import ChangeFeed
 from shardkv.types import Put
@@ -27,11 +27,11 @@ async def drain(watch: Watch) -> list[tuple[bytes, bytes | None]]:
 
 
 @pytest.fixture
-def requests(monkeypatch: pytest.MonkeyPatch) -> list[NewsQuestion]:
+def requests(monkeypatch: pytest.MonkeyPatch) -> list[ChangeFeedRequest]:
     """The requests that leaders receive from watches."""
     received, answer = [], ChangeFeed.answer
 
-    async def record(self: ChangeFeed, question: NewsQuestion) -> bytes:
+    async def record(self: ChangeFeed, question: ChangeFeedRequest) -> bytes:
         received.append(question)
         return await answer(self, question)
 
@@ -149,7 +149,7 @@ async def test_a_watch_waits_again_only_after_a_complete_reply(
     written: int,
     values_fit: bool,
     waits: list[bool],
-    requests: list[NewsQuestion],
+    requests: list[ChangeFeedRequest],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Otherwise it has seen state newer than its cursor, and needs a linearizable reply first."""
@@ -185,7 +185,7 @@ async def test_a_partly_consumed_page_is_merged_with_the_next() -> None:
 
 @in_virtual_time
 async def test_rows_without_values_count_towards_a_full_page(
-    requests: list[NewsQuestion], monkeypatch: pytest.MonkeyPatch
+    requests: list[ChangeFeedRequest], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The list has already found these versions, so the watch has no reason to read them."""
     for module in (change_feed, client_feed, watch_state):

@@ -70,7 +70,7 @@ def test_how_many_copies_were_asked_for(
     file = replace(WRITTEN, nodes=places, controller=tuple(controller.split()), copies=copies)
     file.write(tmp_path)
 
-    assert cluster_file.read(tmp_path / "cluster.yaml").copies_asked == asked
+    assert cluster_file.read(tmp_path / "cluster.yaml").requested_replicas == asked
 
 
 def test_the_keys_stand_in_the_documented_order() -> None:

@@ -47,12 +47,12 @@ def test_the_two_marks_lie_apart() -> None:
     left = iter(free)
     disk = DiskSpace(lambda: DiskUsage(int(next(left) * 10), 1000))
 
-    roomy = []
+    has_disk_space = []
     for _ in free:
         disk.look()
-        roomy.append(disk.roomy)
+        has_disk_space.append(disk.has_disk_space)
 
-    assert roomy == [True, True, False, False, False, True, True, False]
+    assert has_disk_space == [True, True, False, False, False, True, True, False]
 
 
 def test_who_asks_after_a_node_with_a_full_disk_is_told() -> None:
@@ -77,7 +77,7 @@ def test_without_a_watermark_nobody_is_refused() -> None:
 
     disk.look()
 
-    assert disk.roomy
+    assert disk.has_disk_space
 
 
 def test_a_look_that_fails_changes_nothing() -> None:
@@ -93,7 +93,7 @@ def test_a_look_that_fails_changes_nothing() -> None:
     disk.look()
     disk.look()
 
-    assert not disk.roomy
+    assert not disk.has_disk_space
     assert disk.space == DiskUsage(1, 1000)
 
 

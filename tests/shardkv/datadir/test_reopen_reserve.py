@@ -7,7 +7,7 @@ import pytest
 
 import shardkv
 from shardkv.datadir.disk_space import DiskUsage
-from shardkv.datadir.reopen_reserve import ARRIVING_BYTES, LOOK_SECONDS, PLENTY_BYTES, ReopenReserve
+from shardkv.datadir.reopen_reserve import AMPLE_BYTES, ARRIVING_BYTES, LOOK_SECONDS, ReopenReserve
 from shardkv.limits import MIB
 from tests.support.small_disk import small_disk
 
@@ -28,17 +28,17 @@ def test_the_logs_count_twice_and_tables_once(tmp_path: Path) -> None:
     (tmp_path / "log" / "7.log").write_bytes(bytes(3000))
     (tmp_path / "log" / "5.ldb").write_bytes(bytes(500))
     volume = Volume(ARRIVING_BYTES + 6500)
-    roomy = ReopenReserve(tmp_path, volume.look, lambda: volume.now)
+    has_disk_space = ReopenReserve(tmp_path, volume.look, lambda: volume.now)
 
-    assert roomy()
+    assert has_disk_space()
     volume.free -= 1
-    assert roomy(), "it looks only now and then"
+    assert has_disk_space(), "it looks only now and then"
     volume.now += LOOK_SECONDS
-    assert not roomy()
+    assert not has_disk_space()
     volume.free, volume.now = -1, 2 * LOOK_SECONDS
-    assert not roomy(), "what cannot be told changes nothing"
-    volume.free, volume.now = PLENTY_BYTES, 3 * LOOK_SECONDS
-    assert roomy()
+    assert not has_disk_space(), "what cannot be told changes nothing"
+    volume.free, volume.now = AMPLE_BYTES, 3 * LOOK_SECONDS
+    assert has_disk_space()
     assert volume.looks == 4
 
 

@@ -18,7 +18,7 @@ from shardkv.healing.planner import NodeView
 from shardkv.node.event_log import EventRecorder, RecorderContext
 from shardkv.node.peer_directories import NODES_FILE, PeerDirectories
 from shardkv.protocol.data_directories import NodeLocation
-from shardkv.protocol.events import NEWS
+from shardkv.protocol.events import RECENT_EVENTS
 
 NAMES = ("n1", "n2", "n3")
 
@@ -76,7 +76,7 @@ class World:
         async def judge() -> None:
             self.judged += 1
 
-        return EventRecorder(around, EventLog(), judge=judge)
+        return EventRecorder(around, EventLog(), check_readiness=judge)
 
     def set(self, node: str, **what: Any) -> None:
         self.nodes["n1"] = [
@@ -100,7 +100,9 @@ def test_every_node_notes_a_death_at_its_time_and_asks_nobody_for_it() -> None:
     async def story(world: World) -> None:
         await asyncio.sleep(10.5)
         told = len(world.net.calls)
-        assert set(world.net.calls) == {("n2:1", NEWS), ("n3:1", NEWS)}, "how all are, once"
+        assert set(world.net.calls) == {("n2:1", RECENT_EVENTS), ("n3:1", RECENT_EVENTS)}, (
+            "how all are, once"
+        )
         await asyncio.sleep(30)
         assert len(world.net.calls) == told, "an idle cluster costs nothing"
         assert world.told("n2") == [], "all is as usual"
@@ -125,12 +127,12 @@ def test_every_node_notes_a_death_at_its_time_and_asks_nobody_for_it() -> None:
 def test_disks_that_fill_up_are_noted_and_who_leads_next_repeats_nothing() -> None:
     async def story(world: World) -> None:
         await asyncio.sleep(2)
-        world.set("n2", roomy=False)
+        world.set("n2", has_disk_space=False)
         await asyncio.sleep(2)
         world.nodes["n1"], world.nodes["n2"] = (), world.nodes["n1"]
         await asyncio.sleep(2)
         world.nodes["n2"] = [
-            one._replace(roomy=True, quick=one.node != "n1") for one in world.nodes["n2"]
+            one._replace(has_disk_space=True, quick=one.node != "n1") for one in world.nodes["n2"]
         ]
         await asyncio.sleep(2)
 

@@ -146,13 +146,13 @@ def test_each_node_gets_equally_many_groups_whatever_was_begun() -> None:
             if nodes
         )
 
-        wishes = next_groups(dict.fromkeys(names, ()), begun, copies=3, each=2, first_gid=5)
+        specs = next_groups(dict.fromkeys(names, ()), begun, copies=3, each=2, first_gid=5)
 
-        held = [sum(name in wish.nodes for wish in wishes) for name in names]
-        assert held == [2] * 6, (begun, wishes)
-        assert len({wish.gid for wish in wishes}) == 4
+        held = [sum(name in spec.nodes for spec in specs) for name in names]
+        assert held == [2] * 6, (begun, specs)
+        assert len({spec.gid for spec in specs}) == 4
         for group_ in begun:
-            assert any(w.gid == group_.gid and set(group_.nodes) <= set(w.nodes) for w in wishes)
+            assert any(w.gid == group_.gid and set(group_.nodes) <= set(w.nodes) for w in specs)
 
 
 # Spares
@@ -172,16 +172,16 @@ def test_groups_on_spares_and_others_relieve_the_fullest(old: int, count: int, s
     new: dict[str, Place] = {f"s{at}": () for at in range(spares)}
     helped = 0
     for groups in three_of(others, count):
-        wishes = shared_groups(new, others, groups, (), copies=3, most=12, first_gid=9)
+        specs = shared_groups(new, others, groups, (), copies=3, most=12, first_gid=9)
 
-        if not wishes:
+        if not specs:
             continue
         helped += 1
-        after = [*groups, *[wish.nodes for wish in wishes]]
-        assert all(len(set(wish.nodes)) == 3 and set(wish.nodes) & set(new) for wish in wishes)
-        assert [wish.gid for wish in wishes] == list(range(9, 9 + len(wishes)))
+        after = [*groups, *[spec.nodes for spec in specs]]
+        assert all(len(set(spec.nodes)) == 3 and set(spec.nodes) & set(new) for spec in specs)
+        assert [spec.gid for spec in specs] == list(range(9, 9 + len(specs)))
         assert len(after) <= 12
-        assert fullest(after) <= 0.85 * fullest(groups), (groups, wishes)
+        assert fullest(after) <= 0.85 * fullest(groups), (groups, specs)
     assert helped or old == 6, "two sets of three are helped by a third set, not by one node"
 
 
@@ -204,8 +204,8 @@ def test_shared_groups_that_were_cut_off_are_finished() -> None:
         again = shared_groups(new, others, [others], begun, copies=3, most=12, first_gid=5)
 
         assert len(again) == 3
-        assert {group.gid for group in begun} <= {wish.gid for wish in again}
-        assert fullest([others, *[wish.nodes for wish in again]]) == 0.75
+        assert {group.gid for group in begun} <= {spec.gid for spec in again}
+        assert fullest([others, *[spec.nodes for spec in again]]) == 0.75
 
 
 def test_who_is_full_stays_so_until_well_below_the_limit() -> None:
@@ -231,7 +231,7 @@ def test_spares_get_groups_once_another_node_has_been_full_for_a_while() -> None
     step = plan(spared(view), POLICY).step
 
     assert isinstance(step, CreateGroups)
-    assert [set(wish.nodes) for wish in step.groups] == [
+    assert [set(spec.nodes) for spec in step.groups] == [
         {"n4", "n1", "n2"}, {"n4", "n3", "n1"}, {"n4", "n2", "n3"},
     ]  # fmt: skip
     assert plan(spared(view, seconds=None), POLICY) == (None, ())
@@ -275,9 +275,9 @@ def test_also_the_last_set_is_apart() -> None:
     """Three zones of two nodes make two groups that each survive the loss of any zone."""
     nodes = {f"{zone}{at}": place(f"{zone}", "") for zone in "abc" for at in (1, 2)}
 
-    wishes = next_groups(nodes, (), copies=3, each=1, first_gid=2)
+    specs = next_groups(nodes, (), copies=3, each=1, first_gid=2)
 
-    assert [sorted(name[0] for name in wish.nodes) for wish in wishes] == [["a", "b", "c"]] * 2
+    assert [sorted(name[0] for name in spec.nodes) for spec in specs] == [["a", "b", "c"]] * 2
 
 
 def test_machines_count_where_nobody_has_said_a_location() -> None:
@@ -439,7 +439,7 @@ class Played:
         self.drained: set[str] = set()
         self.dead: set[str] = set()
         self.begun: set[int] = set()
-        self.grows, self.wished, self.filled = True, 0, 0.0
+        self.grows, self.replication_factor, self.filled = True, 0, 0.0
 
     def view(self) -> ClusterView:
         nodes = [
@@ -459,7 +459,15 @@ class Played:
         groups = []
         for gid, names in self.groups.items():
             leader, *heard = [name for name in names if name not in self.dead]
-            groups.append(group(gid, leader, " ".join(names), heard=heard, wished=self.wished))
+            groups.append(
+                group(
+                    gid,
+                    leader,
+                    " ".join(names),
+                    heard=heard,
+                    replication_factor=self.replication_factor,
+                )
+            )
         known = frozenset(self.groups) - {0} - self.begun
         return replace(
             cluster(*nodes, *groups, uneven=0.0),
@@ -475,9 +483,9 @@ class Played:
             match step:
                 case None:
                     return why
-                case CreateGroups(wishes, _):
-                    self.groups |= {wish.gid: list(wish.nodes) for wish in wishes}
-                    self.begun -= {wish.gid for wish in wishes}
+                case CreateGroups(specs, _):
+                    self.groups |= {spec.gid: list(spec.nodes) for spec in specs}
+                    self.begun -= {spec.gid for spec in specs}
                 case MoveReplica(gid, _, away, _, to, _) | ReplaceReplica(gid, _, away, _, to):
                     self.groups[gid][self.groups[gid].index(away)] = to
                 case AddVoters(gid, _, more, _):
@@ -498,7 +506,7 @@ def test_every_group_survives_any_zone_however_many_nodes_each_has(counts: tuple
     ]
     for seeds in (names, sorted(names, key=lambda name: name[::-1])):
         founded = place_groups(seeds, count_disjoint_groups(len(seeds), 3), 3)
-        played = Played(" ".join(seeds), {wish.gid: list(wish.nodes) for wish in founded})
+        played = Played(" ".join(seeds), {spec.gid: list(spec.nodes) for spec in founded})
 
         played.rest()
 
@@ -539,7 +547,7 @@ def test_as_many_groups_are_founded_as_there_are_shards_for() -> None:
 
 def test_copies_that_come_at_once_are_apart_from_each_other() -> None:
     played = Played("a1 b1 b2 c1", {0: ["a1"], 1: ["a1"]})
-    played.grows, played.wished = False, 3
+    played.grows, played.replication_factor = False, 3
 
     played.rest()
 

@@ -26,7 +26,7 @@ from shardctrler.types import (
 from shardkv.errors import Unavailable
 from shardkv.healing.healer import STEP_SECONDS_MAX, Healer
 from shardkv.healing.heartbeats import LocalNodeState
-from shardkv.healing.observations import REST_SECONDS, SHUN_SECONDS, StartedChange
+from shardkv.healing.observations import AVOID_SECONDS, REST_SECONDS, StartedChange
 from shardkv.healing.planner import AbortChange, GroupView, HealingStep, HealPolicy, Plan
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
@@ -445,18 +445,18 @@ def test_a_step_that_failed_lets_its_group_rest_and_its_node_be_passed_over(
 
     async def main() -> None:
         watching = carrying_out(monkeypatch, fail)
-        assert not (await look(watching)).resting
+        assert not (await look(watching)).in_backoff
         assert watching.healer.report().done == (), "it was tried, not done"
 
-        assert (await look(watching)).resting
-        shunned = {node.node: node.shunned for node in watching.healer._seen.nodes}
-        assert shunned == {"n1": False, "n2": False, "n3": True}
+        assert (await look(watching)).in_backoff
+        avoided = {node.node: node.avoided for node in watching.healer._seen.nodes}
+        assert avoided == {"n1": False, "n2": False, "n3": True}
         for _ in range(round(REST_SECONDS)):
             group = await look(watching)
-        assert not group.resting
-        for _ in range(round(SHUN_SECONDS)):
+        assert not group.in_backoff
+        for _ in range(round(AVOID_SECONDS)):
             await look(watching)
-        assert not any(node.shunned for node in watching.healer._seen.nodes)
+        assert not any(node.avoided for node in watching.healer._seen.nodes)
 
     run(main())
 

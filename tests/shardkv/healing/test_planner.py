@@ -68,7 +68,7 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
             four(0.0, WIPED._replace(wiped_seconds=4.9)), None, id="that may be about to change"
         ),
         pytest.param(
-            cluster(node("n1"), node("n2"), node("n3", roomy=False), node("n4"), WIPED),
+            cluster(node("n1"), node("n2"), node("n3", has_disk_space=False), node("n4"), WIPED),
             ReplaceReplica(1, "n1", "n3", 3, "n4"),
             id="a node that lost its data and has no room",
         ),
@@ -139,19 +139,20 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
             id="a suspect node is no target",
         ),
         pytest.param(
-            cluster(node("n1"), node("n2"), node("n3", GONE), node("n4", roomy=False), node("n5"),
+            cluster(node("n1"), node("n2"), node("n3", GONE), node("n4", has_disk_space=False),
+                node("n5"),
                     WITHOUT_N3),
             ReplaceReplica(1, "n1", "n3", 3, "n5"),
             id="nor is one whose disk is full",
         ),
         pytest.param(
-            cluster(node("n1"), node("n2"), node("n3", GONE), node("n4", shunned=True), node("n5"),
+            cluster(node("n1"), node("n2"), node("n3", GONE), node("n4", avoided=True), node("n5"),
                     WITHOUT_N3),
             ReplaceReplica(1, "n1", "n3", 3, "n5"),
             id="nor one where it came to nothing lately",
         ),
         pytest.param(
-            four(GONE, WITHOUT_N3._replace(resting=True), WITHOUT_N3._replace(gid=2)),
+            four(GONE, WITHOUT_N3._replace(in_backoff=True), WITHOUT_N3._replace(gid=2)),
             ReplaceReplica(2, "n1", "n3", 3, "n4"),
             id="a group of which a step failed keeps no other waiting",
         ),
@@ -245,12 +246,13 @@ def holding(view: ClusterView, name: str, *replicas: tuple[int, int]) -> Cluster
             id="a learner that nobody wants to promote is the operator's",
         ),
         pytest.param(
-            cluster(node("n1", roomy=False), node("n2"), node("n3"), group()),
+            cluster(node("n1", has_disk_space=False), node("n2"), node("n3"), group()),
             LeaderTransfer(1, "n1", "n2", 2, "the disk of n1 is full"),
             id="a leader without room: lead from where there is some",
         ),
         pytest.param(
-            cluster(node("n1", roomy=False), node("n2", roomy=False), node("n3", 4.0), group()),
+            cluster(node("n1", has_disk_space=False), node("n2", has_disk_space=False),
+                node("n3", 4.0), group()),
             None,
             id="no voter that lives has room",
         ),
@@ -331,13 +333,13 @@ def at_work(*shares: float, **more: Any) -> list[GroupView]:
             id="nor to one that the leader does not hear",
         ),
         pytest.param(
-            cluster(FULL[0], busy("n2", 0.1, quick=False), busy("n3", 0.1, roomy=False),
+            cluster(FULL[0], busy("n2", 0.1, quick=False), busy("n3", 0.1, has_disk_space=False),
                     *at_work(0.5, 0.3)),
             None,
             id="nor to a slow disk, or a full one",
         ),
         pytest.param(
-            cluster(FULL[0], busy("n2", 0.1, rested=False), busy("n3", 0.1, quick=False),
+            cluster(FULL[0], busy("n2", 0.1, backoff_over=False), busy("n3", 0.1, quick=False),
                     *at_work(0.5, 0.3)),
             None,
             id="nor to one that was just started again",
@@ -480,7 +482,7 @@ def test_switched_off_it_says_what_is_wrong_and_does_nothing() -> None:
 def alone(wished: int, *others: str, nodes: str = "n1", **more: Any) -> ClusterView:
     """Group 1 on some nodes, by itself on n1, and other nodes that hold nothing."""
     names = dict.fromkeys([*nodes.split(), *others])
-    return cluster(*map(node, names), group(nodes=nodes, wished=wished, **more))
+    return cluster(*map(node, names), group(nodes=nodes, replication_factor=wished, **more))
 
 
 @pytest.mark.parametrize(
@@ -521,14 +523,22 @@ def alone(wished: int, *others: str, nodes: str = "n1", **more: Any) -> ClusterV
         ),
         pytest.param(
             cluster(
-                node("n1"), node("n2", 4.0), node("n3"), group(nodes="n1 n2", wished=3, heard=())
+                node("n1"),
+                node("n2", 4.0),
+                node("n3"),
+                group(nodes="n1 n2", replication_factor=3, heard=()),
             ),
             (),
             "n2 has not responded for 4 s",
             id="a voter is silent: it comes back, or is replaced first",
         ),
         pytest.param(
-            cluster(node("n1"), node("n2", roomy=False), node("n3"), group(nodes="n1", wished=3)),
+            cluster(
+                node("n1"),
+                node("n2", has_disk_space=False),
+                node("n3"),
+                group(nodes="n1", replication_factor=3),
+            ),
             (),
             "group 1 has 1 of 3 replicas: add 1 node",
             id="a node without room does not count",
@@ -540,7 +550,7 @@ def test_a_group_gets_the_copies_that_were_wished_for(
 ) -> None:
     found = plan(view, POLICY)
 
-    assert found.step == (AddVoters(1, "n1", to, view.groups[0].wished) if to else None)
+    assert found.step == (AddVoters(1, "n1", to, view.groups[0].replication_factor) if to else None)
     assert why in " ".join(found.why)
     assert bool(why) is bool(found.why)
 

@@ -48,7 +48,7 @@ CASES: dict[str, tuple[ClusterView, HealingStep | None]] = {
         ReplaceReplica(1, "n1", "n3", 3, "n4"),
     ),
     "a missing voter goes to an active node": (
-        view(group(nodes="n1 n2", wished=3), n3=DRAINED),
+        view(group(nodes="n1 n2", replication_factor=3), n3=DRAINED),
         AddVoters(1, "n1", ("n4",), 3),
     ),
     "an implicitly drained node is the last resort": (
@@ -81,7 +81,7 @@ CASES: dict[str, tuple[ClusterView, HealingStep | None]] = {
         AbortChange(1, "n1", (4,), "n4 is draining"),
     ),
     "a leader with a full disk prefers an active successor": (
-        view(node("n1", roomy=False), group(), n2=CORDONED),
+        view(node("n1", has_disk_space=False), group(), n2=CORDONED),
         LeaderTransfer(1, "n1", "n3", 3, "the disk of n1 is full"),
     ),
     "leaderships do not gather on a cordoned node": (

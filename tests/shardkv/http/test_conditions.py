@@ -82,22 +82,22 @@ def test_conditions_count_in_their_order(
     """RFC 9110, section 13.2.2."""
     asked = of(headers)
 
-    assert condition_of(asked, reads=True).judge(FILE, reads=True) is read
-    assert condition_of(asked).judge(FILE) is written
+    assert condition_of(asked, reads=True).evaluate(FILE, reads=True) is read
+    assert condition_of(asked).evaluate(FILE) is written
 
 
 def test_what_has_no_date_takes_no_condition_on_it() -> None:
     dated = of({"If-Unmodified-Since": FIRST, "If-Modified-Since": THIRD})
 
     for there in (ResourceState((b"x",)), NOTHING):
-        assert condition_of(dated, reads=True).judge(there, reads=True) is DO
+        assert condition_of(dated, reads=True).evaluate(there, reads=True) is DO
 
 
 def test_a_value_is_no_file_and_yet_there() -> None:
     value = ResourceState()
 
-    assert condition_of(of({"If-Match": "*"})).judge(value) is UNMET
-    assert condition_of(of({"If-None-Match": "*"})).judge(value) is UNMET
+    assert condition_of(of({"If-Match": "*"})).evaluate(value) is UNMET
+    assert condition_of(of({"If-None-Match": "*"})).evaluate(value) is UNMET
 
 
 def test_a_date_has_three_forms() -> None:
@@ -111,7 +111,7 @@ def test_a_date_that_is_none_stops_a_write_alone() -> None:
     """A reader gets all of it, which does no harm. A writer means to be guarded."""
     wrong = of({"If-Unmodified-Since": "yesterday"})
 
-    assert condition_of(wrong, reads=True).judge(FILE, reads=True) is DO
+    assert condition_of(wrong, reads=True).evaluate(FILE, reads=True) is DO
     with pytest.raises(BadRequest, match="must be a date"):
         condition_of(wrong)
 

@@ -288,7 +288,7 @@ def test_a_write_whose_body_is_none_is_not_done() -> None:
         raise AssertionError("it was asked")
 
     store = cast(Any, SimpleNamespace(delete=clerk, put=clerk))
-    keys = KeyHandlers(lambda _: store, get_writes=True, another=cast(Any, clerk))
+    keys = KeyHandlers(lambda _: store, get_writes=True, wait_for_change=cast(Any, clerk))
     for handler, query in ((keys.delete, b""), (keys.old_set, b"key=a&value=b")):
         asked = RequestContext(
             "POST", b"a", query, Headers(), cast(Any, Broken()), "127.0.0.1", cast(Any, None)

@@ -103,7 +103,7 @@ def cost_of(
         for number in range(CONNECTIONS):
             await front.http.put(f"/kv/web/{number}", "x")
         if "authorization" in headers:
-            front.logins.keeper.replace(UserIndex(2, TABLE.with_user(with_password(WRITER))))
+            front.logins.authenticator.replace(UserIndex(2, TABLE.with_user(with_password(WRITER))))
         state = _State(loop, loop.time)
         clients = [
             Client(HttpConnection(front.front.app, state), counts) for _ in range(CONNECTIONS)

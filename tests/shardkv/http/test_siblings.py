@@ -25,7 +25,7 @@ async def cut_off(world: World) -> tuple[Clerk, Clerk]:
     node, clerk = front.node, front.clerk
     assert node.assembly is not None and clerk is not None
     keeper = node.assembly.keep_writes(node.drive.disk(KEPT), ["cart/"], wall_ms=lambda: 0)
-    clerk.keeps_by(HintedHandoffService(keeper).ask)
+    clerk.set_hint_node(HintedHandoffService(keeper).ask)
     assert (await world.http.put("/kv/cart/7?consistency=one", "tea")).json()["version"] == 1
     await clerk.put("cart/8", "salt")
     await asyncio.sleep(1)

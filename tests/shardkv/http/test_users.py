@@ -185,7 +185,7 @@ def test_who_is_removed_hears_no_more_within_a_second(tmp_path: Path) -> None:
     removed = TABLE.without_user(WRITER.name)
 
     async def story(world: World) -> None:
-        http, keeper = world.http, world.fronts[0].logins.keeper
+        http, keeper = world.http, world.fronts[0].logins.authenticator
         await http.put("/kv/web/a", "1", **bearer(OPS))
         loop = asyncio.get_running_loop()
 
@@ -220,7 +220,7 @@ def test_who_is_removed_hears_no_more_within_a_second(tmp_path: Path) -> None:
 
 def test_what_is_quiet_ends_with_its_right(tmp_path: Path) -> None:
     async def story(world: World) -> None:
-        http, keeper = world.http, world.fronts[0].logins.keeper
+        http, keeper = world.http, world.fronts[0].logins.authenticator
         waits = "/kv/web/new?wait=20"
 
         def hears(one: Any, target: str, **terms: str) -> "asyncio.Task[Answer]":
@@ -245,7 +245,7 @@ def test_what_was_begun_with_a_right_does_not_end_without_it(tmp_path: Path) -> 
     """The user stays, with another prefix. Its bodies come late, and its reads wait."""
 
     async def story(world: World) -> None:
-        http, keeper, shown = world.http, world.fronts[0].logins.keeper, bearer(WRITER)
+        http, keeper, shown = world.http, world.fronts[0].logins.authenticator, bearer(WRITER)
         await http.put("/kv/web/a", "1", **bearer(OPS))
         known = {"if-none-match": (await http.put("/kv/web/b", "1", **shown)).headers["etag"]}
         for server in [each for gid in world.cluster.gids for each in world.cluster.servers(gid)]:
@@ -283,7 +283,7 @@ def test_who_has_its_token_notices_nothing_when_the_cluster_is_protected(tmp_pat
         await http.put("/kv/web/b", "before")
         reading = asyncio.ensure_future(http.get("/kv/web/b", **shown))
         await asyncio.sleep(0)
-        world.fronts[0].logins.keeper.replace(UserIndex(2, TABLE))
+        world.fronts[0].logins.authenticator.replace(UserIndex(2, TABLE))
         await http.put("/kv/web/a", "after", **bearer(OPS))
 
         own, everything, written, deleted = await waiting
@@ -319,7 +319,7 @@ def test_a_node_that_has_heard_of_no_users_lets_nobody_in(tmp_path: Path) -> Non
     async def story(world: World) -> None:
         front = world.fronts[0]
         for bootstrapping, statuses in ((True, [200, 200, 503]), (False, [503, 200, 503])):
-            front.logins.keeper = Authenticator(None, silent, bootstrapping=bootstrapping)
+            front.logins.authenticator = Authenticator(None, silent, bootstrapping=bootstrapping)
             asked = [await world.http.get(path) for path in ("/status", "/readyz", "/kv/a")]
             assert [answer.status for answer in asked] == statuses, bootstrapping
 
@@ -330,7 +330,7 @@ def test_a_login_at_the_page_has_a_cookie_and_a_second_secret(tmp_path: Path) ->
     """The browser shows the cookie to every port of the host: alone it only shows the cluster."""
 
     async def story(world: World) -> None:
-        http, keeper = world.http, world.fronts[0].logins.keeper
+        http, keeper = world.http, world.fronts[0].logins.authenticator
 
         async def log_in(shown: str) -> Answer:
             body = json.dumps({"name": "ops", "secret": shown}).encode()

@@ -47,13 +47,13 @@ def due(feed: Feed, number: int, stands: Mapping[GroupId, int]) -> Abandoned | N
     """What C proposes, at configuration `number`, of the shard that was to come to it from B."""
     asked: list[GroupId] = []
 
-    async def stands_at(gid: GroupId) -> int:
+    async def at_config(gid: GroupId) -> int:
         asked.append(gid)
         return stands[gid]
 
     record = ShardRecord(Phase.ARRIVING, ConfigNumber(number), peer=B)
     proposed = asyncio.run(
-        what_to_propose(C, ConfigNumber(number), [(S0, record)], feed, stands_at)  # type: ignore[arg-type]
+        what_to_propose(C, ConfigNumber(number), [(S0, record)], feed, at_config)  # type: ignore[arg-type]
     )
     assert asked == list(stands), "nobody else is asked"
     return proposed

@@ -60,7 +60,7 @@ def driver(members: Members, records: Sequence[ShardRecord], *, leads: bool) -> 
         gid=1,
         machine=machine,
         rsm=SimpleNamespace(leads=leads, listen=id),
-        roomy=lambda: True,
+        has_disk_space=lambda: True,
         holds=SimpleNamespace(begin=id, end=id, end_all=lambda: None),
     )
     feed = SimpleNamespace(

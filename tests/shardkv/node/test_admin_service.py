@@ -17,7 +17,7 @@ from raft.disk.log_store import ReplicaRecord
 from raft.types import Entry, EntryId, EntryKind, GroupId, GroupUuid, Index, Member, Role, Term
 from shardctrler.types import Directory, View, first_config
 from shardkv.node.admin_service import AdminService
-from shardkv.protocol.admin import AskStanding, ChangeMembers, CreateGroup, CreateReplica, Done
+from shardkv.protocol.admin import ChangeMembers, CreateGroup, CreateReplica, Done, MembershipQuery
 from shardkv.protocol.recovery import SUPERSEDED
 from tests.support.builders import (
     N1,
@@ -162,7 +162,7 @@ def test_only_what_is_committed_says_who_is_a_member() -> None:
     service = service_of(FakeHost({G: replica}))
 
     def standing(id: int) -> str:
-        return run(service.standing(AskStanding(G, UUID, id))).standing
+        return run(service.standing(MembershipQuery(G, UUID, id))).standing
 
     assert [standing(id) for id in (1, 3, 4)] == ["member", "member", "unknown"]
     replica.core.step(AppendEntries(N2, N1, Term(1), id_of(2, 1), (), Index(2)), 100.0)

@@ -461,16 +461,16 @@ def test_writes_are_refused_while_most_voters_have_no_room_though_the_leader_has
                 while type(await write()) is not type(expected):  # noqa: ASYNC110 - nobody tells
                     await asyncio.sleep(0.05)
 
-        followers[0].disk_space.roomy = False
+        followers[0].disk_space.has_disk_space = False
         await asyncio.sleep(1)
         assert isinstance(await write(), Answer), "the leader and the other are a majority"
-        followers[1].disk_space.roomy = False
+        followers[1].disk_space.has_disk_space = False
         await becomes(FailureReason.NO_ROOM)
         assert isinstance(await write(Op.DELETE), Answer)
         assert (await ask(stranger, to, Get(b"k"))).results[0] == Row(None, Version(0))
-        followers[0].disk_space.roomy = True
+        followers[0].disk_space.has_disk_space = True
         await becomes(Answer(Code.OK))
-        leader.disk_space.roomy = False
+        leader.disk_space.has_disk_space = False
         meter = leader.assembly.service.meter
         done, turned_away = sum(meter.operations), meter.rejected["no_room"]
         assert await write() is FailureReason.NO_ROOM

@@ -32,7 +32,7 @@ PATIENCE, KEPT = 1.0, 3.0
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "CHUNK_BYTES", len(OLD) // CHUNKS)
     monkeypatch.setattr(files, "INLINE_BYTES_MAX", len(INLINE))
-    monkeypatch.setattr(file_gc, "PATIENCE_SECONDS", PATIENCE)
+    monkeypatch.setattr(file_gc, "GRACE_SECONDS", PATIENCE)
     monkeypatch.setattr(file_gc, "KEPT_SECONDS", KEPT)
     monkeypatch.setattr(file_gc, "CHUNKS_AT_ONCE", 2)
 
@@ -60,7 +60,7 @@ class Store:
         return [row.key async for row in self.kv.list(HIDDEN) if not row.key.startswith(RECORDS)]
 
     async def expiring(self, keys: list[bytes]) -> list[bool]:
-        return [(await self.kv.life(key)).left_ms is not None for key in keys]
+        return [(await self.kv.get_ttl(key)).left_ms is not None for key in keys]
 
     async def notice(self) -> None:
         """Run c1, and wait until the collector may give up the records that it noticed."""
@@ -206,10 +206,10 @@ async def test_a_file_with_a_missing_chunk_is_not_committed() -> None:
 
         async def expire_a_chunk() -> None:
             assert await store.records(), "the record must exist before any chunk is permanent"
-            await store.kv.give_life({(await store.chunks())[0]: Version(0)}, 1_000)
+            await store.kv.set_ttls({(await store.chunks())[0]: Version(0)}, 1_000)
             await asyncio.sleep(2)
 
-        store.before("give_life", expire_a_chunk)
+        store.before("set_ttls", expire_a_chunk)
 
         with pytest.raises(FileNotWritten, match="1 of its 3 chunks"):
             await store.write(NEW)
@@ -236,14 +236,14 @@ async def test_a_delayed_renewal_puts_no_ttl_on_a_committed_file(
 
         async def arrive_late(*args: Any, **kwargs: Any) -> Any:
             await asyncio.sleep(1)
-            return await store.kv.give_life(*args, **kwargs)
+            return await store.kv.set_ttls(*args, **kwargs)
 
         def send_slowly(*args: Any, **kwargs: Any) -> Awaitable[Any]:
-            del store.kv.give_life
+            del store.kv.set_ttls
             renewing.set()
             return asyncio.shield(arrive_late(*args, **kwargs))  # Cancelling recalls no request.
 
-        vars(store.kv)["give_life"] = send_slowly
+        vars(store.kv)["set_ttls"] = send_slowly
         async with store.files.open("f", "wb") as writer:
             await writer.write(NEW)
             await renewing.wait()
@@ -303,7 +303,7 @@ async def test_a_writer_cannot_commit_after_the_collector_has_fenced_it() -> Non
 async def test_a_fenced_writer_cannot_take_its_record_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(files, "TOUCH_SECONDS", 0.0)
     async with open_store() as store:
-        store.before("give_life", store.touch_record)
+        store.before("set_ttls", store.touch_record)
 
         with pytest.raises(FileNotWritten):
             await store.write(NEW)
@@ -337,7 +337,7 @@ async def test_the_collector_backs_off_if_the_record_is_touched_just_before_the_
 async def test_touching_a_record_restarts_its_grace_period() -> None:
     async with open_store(OLD) as store:
         await store.files.delete("f")
-        store.before("give_life", store.touch_record)
+        store.before("set_ttls", store.touch_record)
 
         await store.collector.clean()
 
@@ -349,7 +349,7 @@ async def test_a_record_touched_during_c4_is_not_marked_as_expiring() -> None:
     async with open_store(OLD) as store:
         await store.files.delete("f")
         await store.notice()
-        store.before("give_life", store.touch_record)
+        store.before("set_ttls", store.touch_record)
 
         await store.collector.clean()
 
@@ -375,7 +375,7 @@ async def test_the_record_stays_while_a_late_writer_has_made_one_chunk_permanent
         await store.notice()
         await store.collector.clean()
         last = (await store.chunks())[-1]
-        await store.kv.give_life({last: Version(0)}, 0)
+        await store.kv.set_ttls({last: Version(0)}, 0)
         await asyncio.sleep(KEPT * 1.5)
 
         await store.collector.clean()
@@ -391,13 +391,13 @@ async def test_the_collector_shortens_long_ttls_and_extends_none() -> None:
         long, short, _ = await store.chunks()
         await store.files.delete("f")
         await store.notice()
-        await store.kv.give_life({long: Version(0)}, 600_000)
-        await store.kv.give_life({short: Version(0)}, 1_000)
+        await store.kv.set_ttls({long: Version(0)}, 600_000)
+        await store.kv.set_ttls({short: Version(0)}, 1_000)
 
         await store.collector.clean()
 
-        assert 1_000 < ((await store.kv.life(long)).left_ms or 0) <= KEPT * 1000
-        assert 0 < ((await store.kv.life(short)).left_ms or 0) <= 1_000
+        assert 1_000 < ((await store.kv.get_ttl(long)).left_ms or 0) <= KEPT * 1000
+        assert 0 < ((await store.kv.get_ttl(short)).left_ms or 0) <= 1_000
 
 
 @in_virtual_time

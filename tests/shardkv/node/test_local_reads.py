@@ -101,7 +101,7 @@ def test_a_read_does_not_share_a_barrier_that_began_before_it(tmp_path: Path) ->
         await front.clerk.put("key", "old")
         await asyncio.sleep(0.01)
         first = asyncio.ensure_future(front.clerk.get("key", timeout=SECONDS))
-        while not front.node.assembly.service.groups[world.cluster.gids[0]].replica.reads.asked:  # noqa: ASYNC110
+        while not front.node.assembly.service.groups[world.cluster.gids[0]].replica.reads.in_flight:  # noqa: ASYNC110
             await asyncio.sleep(0)
         await asyncio.sleep(1e-6)
         for node in world.cluster.nodes.values():

@@ -10,7 +10,7 @@ from raft.types import GroupId
 from shardctrler.types import NodeAddresses
 from shardkv.node.replica_removal import ALONE_SECONDS, ASK_SECONDS, ReplicaRemoval
 from shardkv.protocol import admin
-from shardkv.protocol.admin import AskStanding, MembershipStatus
+from shardkv.protocol.admin import MembershipQuery, MembershipStatus
 
 G1 = GroupId(1)
 OTHERS_ANSWER_AFTER = ASK_SECONDS / 2
@@ -26,11 +26,11 @@ class Others:
     """Nodes that say of replica 2 that it was removed, some time after they were asked."""
 
     def __init__(self) -> None:
-        self.asked: list[int] = []
+        self.queried: list[int] = []
 
     async def call(self, to: str, method: str, body: bytes, *, timeout: float) -> bytes:
-        question = admin.decode(AskStanding, body)
-        self.asked.append(question.replica)
+        question = admin.decode(MembershipQuery, body)
+        self.queried.append(question.replica)
         await asyncio.sleep(OTHERS_ANSWER_AFTER)
         return admin.encode(MembershipStatus("removed" if question.replica == 2 else "member"))
 
@@ -51,13 +51,13 @@ def test_a_replica_that_came_while_its_predecessor_was_asked_about_stays() -> No
 
         departing = ReplicaRemoval(cast(Host, host), cast(Any, feed), cast(Any, others), retire)
         departing.start()
-        while not others.asked:  # noqa: ASYNC110 - nothing announces it
+        while not others.queried:  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.1)
         if exchanged:
             host.replicas[G1] = replica(7)
         await asyncio.sleep(ALONE_SECONDS * 3)
         await departing.close()
-        assert others.asked[0] == 2
+        assert others.queried[0] == 2
         return retired
 
     assert run(story(exchanged=False)) == [G1]

@@ -352,7 +352,7 @@ def test_a_parcel_with_traces_is_read_as_it_was_written() -> None:
     plain = Envelope(GroupId(1), GroupUuid(b"u" * 16), append(ENTRY))
     traced = plain._replace(traces=((Index(7), "00-" + "a" * 32 + "-" + "b" * 16 + "-01"),))
 
-    assert codec.unpack(codec.pack([plain, traced])).parcels == [plain, traced]
+    assert codec.unpack(codec.pack([plain, traced])).envelopes == [plain, traced]
 
 
 @pytest.mark.parametrize(
@@ -368,9 +368,9 @@ def test_a_parcel_with_traces_is_read_as_it_was_written() -> None:
 )
 def test_traces_of_another_shape_are_refused(traces: tuple[tuple[Index, str], ...]) -> None:
     codec = FrameCodec(CLUSTER, NodeId("n1"), "a:1")
-    parcel = Envelope(GroupId(1), GroupUuid(b"u" * 16), append(ENTRY), traces)
+    envelope = Envelope(GroupId(1), GroupUuid(b"u" * 16), append(ENTRY), traces)
     with pytest.raises(BadMessage, match="malformed trace"):
-        codec.unpack(codec.pack([parcel]))
+        codec.unpack(codec.pack([envelope]))
 
 
 @pytest.mark.slow

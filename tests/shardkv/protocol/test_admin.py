@@ -36,7 +36,7 @@ STATUS = NodeStatus(
         admin.ChangeMembers(1, b"u" * 16, (("n2", "h:2"), ("n3", "h:3")), (4,)),
         admin.MembersChanging((2, 3)),
         admin.Transfer(1, b"u" * 16, 2),
-        admin.AskStanding(1, b"u" * 16, 2),
+        admin.MembershipQuery(1, b"u" * 16, 2),
         admin.MembershipStatus("removed"),
     ],
     ids=lambda message: type(message).__name__,

@@ -7,9 +7,9 @@ import pytest
 
 from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument, TtlOutOfRange
-from shardkv.limits import EXPIRE_KEYS_MAX, INTEGER_MAX, PROLONG_KEYS_MAX, SLOTS
+from shardkv.limits import EXPIRE_KEYS_MAX, INTEGER_MAX, RENEW_KEYS_MAX, SLOTS
 from shardkv.protocol.command_codec import decode, encode
-from shardkv.protocol.commands import At, Expire, Lifetimes, Prolong, check_ttl
+from shardkv.protocol.commands import At, Expire, Lifetimes, RenewTtls, check_ttl
 from shardkv.types import SessionId, Version
 
 S1, S2 = ShardId(1), ShardId(2)
@@ -22,8 +22,8 @@ S1, S2 = ShardId(1), ShardId(2)
         At((), 1_700_000_000_000, b"command"),
         Expire(S1, 7, 0, 0, (b"a", b"\xff")),
         Expire(S1, INTEGER_MAX, 1, EXPIRE_KEYS_MAX),
-        Prolong(S2, ((b"a", Version(1)), (b"b", Version(INTEGER_MAX)))),
-        Prolong(S2, ((b"a", Version(1)), (b"b", Version(0))), (0, None), SessionId(7), 2, 1),
+        RenewTtls(S2, ((b"a", Version(1)), (b"b", Version(INTEGER_MAX)))),
+        RenewTtls(S2, ((b"a", Version(1)), (b"b", Version(0))), (0, None), SessionId(7), 2, 1),
     ],
 )
 def test_what_is_written_is_read(command: Lifetimes) -> None:
@@ -40,7 +40,7 @@ def test_what_is_written_is_read(command: Lifetimes) -> None:
         pytest.param([3, 36, 1, -1, 0, 1, []], id="a time before the beginning"),
         pytest.param([3, 36, 1, 1, 0, EXPIRE_KEYS_MAX + 1, []], id="too many to look at"),
         pytest.param([3, 36, 1, 1, 0, 1, [b""]], id="an empty key"),
-        pytest.param([3, 36, 1, 1, 0, 1, [b"k"] * (PROLONG_KEYS_MAX + 1)], id="too many keys"),
+        pytest.param([3, 36, 1, 1, 0, 1, [b"k"] * (RENEW_KEYS_MAX + 1)], id="too many keys"),
         pytest.param([3, 37, 1, []], id="nothing to renew"),
         pytest.param([3, 37, 1, [[b"k", 0]]], id="a version that no key has"),
         pytest.param([3, 37, 1, [[b"k", True]]], id="a version that is no number"),

@@ -19,7 +19,7 @@ from shardkv.protocol.views import (
     encode_page_request,
 )
 from shardkv.recovery.controller_history import (
-    HistoryParted,
+    HistoryDiverged,
     MissedChanges,
     MissingHistory,
     describe_missed_changes,
@@ -85,10 +85,10 @@ def test_nothing_is_lacking_where_nobody_knows_more() -> None:
 
 
 def test_a_plan_says_what_would_be_taken_over_and_what_nobody_has() -> None:
-    def plan(stands_at: int, **nodes: Node | None) -> tuple[MissedChanges, list[str]]:
+    def plan(at_config: int, **nodes: Node | None) -> tuple[MissedChanges, list[str]]:
         network = Network(**nodes)
         addresses = [Address(name) for name in nodes]
-        found = run(find_missed_changes(cast(Any, network), addresses, stands_at))
+        found = run(find_missed_changes(cast(Any, network), addresses, at_config))
         return found, describe_missed_changes(found)
 
     found, lines = plan(1, n1=Node(ONE, TWO, THREE), n2=Node(), n3=None)
@@ -116,12 +116,12 @@ def test_a_later_directory_alone_is_lacking_too() -> None:
 
 
 def test_a_page_that_nobody_has_stops_it_and_says_what_to_do() -> None:
-    with pytest.raises(HistoryParted, match=r"configuration 2 was committed.*start the nodes"):
+    with pytest.raises(HistoryDiverged, match=r"configuration 2 was committed.*start the nodes"):
         ask(View(ONE, Directory(4)), n1=Node(ONE), n2=Node(THREE))
 
 
 def test_a_number_that_means_two_configurations_is_said_aloud() -> None:
-    with pytest.raises(HistoryParted, match="configuration 2 differs between"):
+    with pytest.raises(HistoryDiverged, match="configuration 2 differs between"):
         ask(View(OTHER_TWO.configs[2], Directory(4)), n1=Node(TWO))
 
 

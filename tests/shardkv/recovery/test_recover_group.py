@@ -15,15 +15,15 @@ from shardctrler.commands import Join
 from shardkv.protocol import admin
 from shardkv.protocol.recovery import (
     LEFT,
-    REBIRTH,
-    STANDS,
+    RECREATE_GROUP,
+    SHARD_STATES,
     SUPERSEDED,
     ShardStates,
     SurvivingReplica,
     Voter,
 )
 from shardkv.protocol.views import PAGE, Page, encode_page
-from shardkv.recovery.abandon_group import Abandoner
+from shardkv.recovery.abandon_group import AbandonProcedure
 from shardkv.recovery.assessment import Assessment, RecoveryRefused, choose_survivor
 from shardkv.recovery.recover_group import Recoverer
 from tests.support.controller_machine import Controller
@@ -53,7 +53,7 @@ class Nodes:
             if to not in self._held:
                 raise Unreachable("it does not run")
             return admin.encode(self._held[to])
-        if method == STANDS:
+        if method == SHARD_STATES:
             return admin.encode(ShardStates(to, 0, self._held[to].uuid, 1, ()))
         if method == PAGE:
             return encode_page(Page(self._newest, None))
@@ -114,7 +114,7 @@ def test_nothing_is_done_while_the_former_controller_leads_too(
         pytest.param(
             3, "has configuration 2, 3, .* nothing was changed", [], id="some are nowhere"
         ),
-        pytest.param(1, "not here", [REBIRTH], id="it has missed none"),
+        pytest.param(1, "not here", [RECREATE_GROUP], id="it has missed none"),
     ],
 )
 def test_a_controller_is_born_only_if_it_can_be_taught_what_it_missed(
@@ -138,7 +138,7 @@ def test_the_last_group_is_not_given_up_and_a_dry_run_says_so() -> None:
     controller.ask(Join((group(1),)))
 
     async def main() -> None:
-        abandoner = Abandoner(cast(Any, Nodes()), {"n1": "n1"}, lambda _: None)
+        abandoner = AbandonProcedure(cast(Any, Nodes()), {"n1": "n1"}, lambda _: None)
         with pytest.raises(RecoveryRefused, match=r"the last one, .* add another group first"):
             await abandoner.to_abandon(
                 cast(Any, None), controller.machine.view, 1, although_held=False
@@ -156,7 +156,7 @@ def test_a_group_whose_replica_stopped_is_still_on_a_disk() -> None:
     stopped = left("n1", uuid, 1)._replace(gid=1, stopped="KeyError: 7")
 
     async def main() -> None:
-        abandoner = Abandoner(cast(Any, Nodes(stopped)), {"n1": "n1"}, lambda _: None)
+        abandoner = AbandonProcedure(cast(Any, Nodes(stopped)), {"n1": "n1"}, lambda _: None)
         with pytest.raises(RecoveryRefused, match=r"n1 still has group 1 .* KeyError: 7\. Restart"):
             await abandoner.to_abandon(cast(Any, None), view, 1, although_held=False)
 

@@ -16,7 +16,14 @@ from shardctrler.errors import Unavailable
 from shardctrler.types import Directory, GroupMember, GroupRecord, View, first_config
 from shardkv.protocol import admin
 from shardkv.protocol.admin import SUPERSEDED
-from shardkv.protocol.recovery import LEFT, REBIRTH, RETIRE, Rebirth, Retire, SurvivingReplica
+from shardkv.protocol.recovery import (
+    LEFT,
+    RECREATE_GROUP,
+    RETIRE,
+    RecreateGroup,
+    Retire,
+    SurvivingReplica,
+)
 from shardkv.recovery.service import ALONE_SECONDS, LEADS_SECONDS, RecoveryService
 
 CONTROLLER, G1, BOOT = GroupId(0), GroupId(1), 7
@@ -27,7 +34,7 @@ DECIDED = View(
 )
 COMMANDS = [
     pytest.param(RETIRE, Retire(1, BOOT, OLD, 2), id="delete what it holds"),
-    pytest.param(REBIRTH, Rebirth(1, BOOT, OLD, 2, 9, 1, NEW), id="be born again"),
+    pytest.param(RECREATE_GROUP, RecreateGroup(1, BOOT, OLD, 2, 9, 1, NEW), id="be born again"),
 ]
 
 
@@ -56,7 +63,7 @@ class World:
         self.host = SimpleNamespace(node="n1", replicas={G1: Held(OLD, 2)})
         self.feed = SimpleNamespace(view=None, listen=self._listen)
         self.done: list[str] = []
-        self.news: Callable[[], None] = lambda: None
+        self.listener: Callable[[], None] = lambda: None
         self._handlers: dict[str, Callable[[bytes], Any]] = {}
         self._answers_from = answers_from
         self.service = RecoveryService(
@@ -68,7 +75,7 @@ class World:
         self._handlers[method] = handler
 
     def _listen(self, listener: Callable[[], None]) -> None:
-        self.news = listener
+        self.listener = listener
 
     async def newest(self, *, timeout: float) -> View:
         await asyncio.sleep(1.0)
@@ -91,7 +98,7 @@ class World:
     async def redirect_controller_calls(self) -> None:
         self.done.append("pointed elsewhere")
 
-    async def rebirth(self, gid: GroupId, uuid: GroupUuid) -> None:
+    async def recreate_group(self, gid: GroupId, uuid: GroupUuid) -> None:
         self.done.append(f"reborn {self.host.replicas[gid].id}")
         self.host.replicas[gid] = Held(uuid, 1003)
 
@@ -131,7 +138,7 @@ def test_the_controller_is_asked_until_it_says_whether_a_replica_is_superseded()
     async def main() -> None:
         world = World(answers_from=20.0)
         world.feed.view = DECIDED
-        world.news()
+        world.listener()
         await asyncio.sleep(10.0)
         assert world.host.replicas[G1].stopped_because is None
 

@@ -28,7 +28,7 @@ async def ask(rounds: CommandBatcher, line: str) -> object:
 
 def counted(kv: Clerk, monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
     """How often the store was asked, from now on."""
-    counts = dict.fromkeys(("txn", "get_with_ttl", "life"), 0)
+    counts = dict.fromkeys(("txn", "get_with_ttl", "get_ttl"), 0)
 
     def count(name: str) -> None:
         whole = getattr(kv, name)
@@ -97,9 +97,9 @@ def test_a_remembered_value_is_used_only_while_it_is_so(
 
             counts = counted(kv, monkeypatch)
             assert await ask(one, "HGET h n") == b"40"
-            assert counts == {"txn": 0, "get_with_ttl": 0, "life": 1}
+            assert counts == {"txn": 0, "get_with_ttl": 0, "get_ttl": 1}
             assert await ask(one, "HINCRBY h n 1") == 41
-            assert counts == {"txn": 1, "get_with_ttl": 0, "life": 1}
+            assert counts == {"txn": 1, "get_with_ttl": 0, "get_ttl": 1}
 
     asyncio.run(use())
 
@@ -120,7 +120,7 @@ def test_a_write_asks_again_when_its_key_ends(
 
             await ask(one, "HSET h b 1")
 
-            assert counts == {"txn": 1, "get_with_ttl": 0, "life": 1}
+            assert counts == {"txn": 1, "get_with_ttl": 0, "get_ttl": 1}
             assert await ask(one, "TTL h") == 1000
 
     asyncio.run(use())

@@ -149,7 +149,7 @@ def test_what_fails_half_way_is_not_taken_for_done_or_undone(
             await client.set("a", 1)
             assert gateway.accounts.anybody is not None
             clerk = type(gateway.accounts.anybody.kv)
-            monkeypatch.setattr(clerk, "life", fail)
+            monkeypatch.setattr(clerk, "get_ttl", fail)
             monkeypatch.setattr(clerk, "delete", fail)
 
             lines = ("WATCH a", "MULTI", "SET a 2", "EXEC", "GET a")

@@ -122,7 +122,7 @@ def test_many_channels_that_begin_alike_share_a_watch(monkeypatch: pytest.Monkey
         assert sorted([message[1] for message in hears.heard]) == sorted(names)
 
     monkeypatch.setattr(pubsub, "NARROW_SOURCES_MAX", 8)
-    monkeypatch.setattr(pubsub, "ALIKE", 4)
+    monkeypatch.setattr(pubsub, "SHARED_PREFIX_WATCHES", 4)
     played(tell)
 
 

@@ -452,8 +452,8 @@ def test_who_knows_the_id_of_a_file_can_read_it_and_do_it_no_harm() -> None:
         own, version = Record(b"other/f", 2).encode(), before[1].version
         other = world.clerk(OTHER)
         for harm in (
-            lambda: other.give_life({chunk: 0}, 1000),
-            lambda: other.give_life({record: 0}, 1000),
+            lambda: other.set_ttls({chunk: 0}, 1000),
+            lambda: other.set_ttls({record: 0}, 1000),
             lambda: other.put(chunk, "x", ttl=600),
             lambda: other.put(chunk, "x", ttl=600, if_version=before[0].version),
             lambda: other.put(chunk_key(file, 7), "x", if_version=0),
@@ -465,7 +465,7 @@ def test_who_knows_the_id_of_a_file_can_read_it_and_do_it_no_harm() -> None:
             lambda: other.put(record_key("0" * 32), Record(b"web/f", 2).encode(), if_version=0),
             lambda: other.put(note_key(b"n"), "x", ttl=600, if_version=0),
             lambda: other.list_page(HIDDEN + b"c/"),
-            lambda: world.clerk(READER).give_life({chunk: 0}, 0),
+            lambda: world.clerk(READER).set_ttls({chunk: 0}, 0),
             lambda: world.clerk(READER).put(chunk_key(file, 7), "x", ttl=600, if_version=0),
             lambda: world.clerk(WATCHER).row_of(chunk),
         ):
@@ -475,9 +475,9 @@ def test_who_knows_the_id_of_a_file_can_read_it_and_do_it_no_harm() -> None:
         early = Mutation(Op.PUT, shard, session, 1, 1, record, own, version + 1)
         assert (await world.ask(OTHER, early)).code is Code.VERSION_MISMATCH
 
-        assert not await world.clerk(READER).give_life({chunk: 0}, None)
+        assert not await world.clerk(READER).set_ttls({chunk: 0}, None)
         assert [await world.ops.row_of(key) for key in (chunk, record)] == before
-        assert (await world.ops.life(chunk)).left_ms is None
+        assert (await world.ops.get_ttl(chunk)).left_ms is None
         assert await read_file(other, b"web/file") == DATA
 
     with_users(story)
@@ -490,7 +490,7 @@ def test_a_head_that_is_made_up_opens_no_other_file_over_http_or_grpc() -> None:
         await write_file(world.ops, b"web/file")
         head = (await world.ops.row_of(b"web/file")).value
         assert head is not None
-        await world.clerk(OTHER).put_newly(b"other/file", head, None, 5)
+        await world.clerk(OTHER).put_with_ttl_format(b"other/file", head, None, 5)
 
         with pytest.raises(NotAllowed, match="may not read this file"):
             await AuthorizedClerk(world.ops, OTHER.reach).files.open(b"other/file")
@@ -583,7 +583,7 @@ def test_what_waits_is_judged_again_before_it_is_answered() -> None:
             ),
             lists.LIST: lists.encode_list(page),
             change_feed.CHANGE_FEED: change_feed.encode_feed_request(
-                change_feed.NewsQuestion(gid, 0, 5000, b"web/", False, (place,))
+                change_feed.ChangeFeedRequest(gid, 0, 5000, b"web/", False, (place,))
             ),
             locks.QUEUE: locks.encode_queue(locks.QueueQuestion(gid, 0, 500, claim, claim + b"2")),
         }

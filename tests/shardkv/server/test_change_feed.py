@@ -13,8 +13,8 @@ from shardkv.protocol.change_feed import (
     WAIT_MS_MAX,
     CaughtUp,
     ChangeFeedReply,
+    ChangeFeedRequest,
     HistoryLost,
-    NewsQuestion,
     ShardChanges,
     WatchPosition,
     decode_feed_reply,
@@ -34,7 +34,7 @@ G, S = GroupId(1), ShardId(3)
 def test_questions_and_answers_read_as_they_were_written() -> None:
     some = tuple(ShardId(shard) for shard in (0, 7, 8, 1023))
     places = (WatchPosition(some, Mark(3, 900)), WatchPosition((ShardId(4),), None))
-    question = NewsQuestion(G, 7, 15_000, b"config/", False, places)
+    question = ChangeFeedRequest(G, 7, 15_000, b"config/", False, places)
     assert decode_feed_request(encode_feed_request(question)) == question
 
     parts = (
@@ -118,7 +118,7 @@ def test_an_answer_that_is_full_ends_with_a_whole_entry(monkeypatch: pytest.Monk
     leader = SimpleNamespace(
         server=SimpleNamespace(replica=SimpleNamespace(applied=Index(13))), _as_now=iter
     )
-    question = NewsQuestion(G, 7, 0, b"", False, ())
+    question = ChangeFeedRequest(G, 7, 0, b"", False, ())
 
     told, rows = change_feed.ChangeFeed._rows(cast(Any, leader), memory, question, {S: Index(10)})
 

@@ -11,8 +11,8 @@ from shardkv.protocol.causal_tokens import Mark
 from shardkv.protocol.change_feed import (
     CaughtUp,
     ChangeFeedReply,
+    ChangeFeedRequest,
     HistoryLost,
-    NewsQuestion,
     WatchPosition,
     decode_feed_reply,
     encode_feed_request,
@@ -31,9 +31,9 @@ async def ask(
     node: OneNode, *places: WatchPosition, wait_ms: int = 0, key: bytes = b"", whole: bool = False
 ) -> ChangeFeedReply:
     """Ask group 1 for changes. The reply must arrive long before the request would time out."""
-    request = encode_feed_request(NewsQuestion(GroupId(1), 0, wait_ms, key, whole, places))
+    request = encode_feed_request(ChangeFeedRequest(GroupId(1), 0, wait_ms, key, whole, places))
     async with asyncio.timeout(5):
-        return decode_feed_reply(await node.assembly.news.poll(request))
+        return decode_feed_reply(await node.assembly.change_feed.poll(request))
 
 
 def next_cursor(reply: ChangeFeedReply) -> WatchPosition:
@@ -161,7 +161,7 @@ async def test_a_cursor_expires_when_the_leader_drops_its_history() -> None:
         place = await cursor(node, 0)
         await node.kv.put("a", "v")
         assert keys(await ask(node, place)) == [b"a"]
-        feed = node.assembly.news.of(GroupId(1))
+        feed = node.assembly.change_feed.of(GroupId(1))
         assert feed is not None
 
         feed.end()
@@ -176,7 +176,7 @@ async def test_a_cursor_expires_when_its_shard_leaves_and_returns(keeps_history:
     """The group's log lacks the writes that the other group accepted in the meantime."""
     async with one_node(1, 1, 2) as node:
         moved, stayed = await cursor(node, 0), await cursor(node, 1)
-        feed = node.assembly.news.of(GroupId(1))
+        feed = node.assembly.change_feed.of(GroupId(1))
         assert feed is not None
         if not keeps_history:
             feed.end()
@@ -256,7 +256,7 @@ async def test_a_shard_that_was_refused_is_served_once_it_has_been_created() -> 
 async def test_history_is_dropped_when_no_watch_has_asked_for_a_while(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(change_feed, "UNASKED_SECONDS", 1.0)
+    monkeypatch.setattr(change_feed, "IDLE_FEED_SECONDS", 1.0)
     async with one_node(1) as node:
         place = await cursor(node, 0)
         await asyncio.sleep(2)

@@ -13,8 +13,8 @@ from shardkv.protocol.commands import (
     Install,
     Op,
     Part,
-    Prolong,
     Raise,
+    RenewTtls,
 )
 from shardkv.types import Answer, Code, SessionId, Version
 from tests.support.stores import S0, S1, Group, configures, delete, ok, put, row
@@ -31,7 +31,7 @@ def serving(gid: int = 1, *, level: int = 3) -> Group:
     return group
 
 
-def at(time: int, command: Commit | Prolong, *shards: int) -> At:
+def at(time: int, command: Commit | RenewTtls, *shards: int) -> At:
     return At(tuple((shard, time) for shard in shards or (S0,)), 0, encode(command))  # type: ignore[misc]
 
 
@@ -85,7 +85,7 @@ def test_a_renewed_key_keeps_its_version_and_others_are_named() -> None:
     for seq, key in enumerate((b"a", b"b", b"c"), 1):
         group.apply(at(0, write(session, seq, key, b"v", 1_000)))
     group.apply(put(session, 4, b"b", b"of somebody else"))
-    renewal = Prolong(
+    renewal = RenewTtls(
         S0, tuple((key, Version(at + 1)) for at, key in enumerate((b"a", b"b", b"z")))
     )
 
@@ -95,8 +95,8 @@ def test_a_renewed_key_keeps_its_version_and_others_are_named() -> None:
     assert expire(group, 1_900) == 1
 
 
-def new_life(session: int, seq: int, *keys: tuple[bytes, int, int | None]) -> Prolong:
-    return Prolong(
+def new_life(session: int, seq: int, *keys: tuple[bytes, int, int | None]) -> RenewTtls:
+    return RenewTtls(
         S0,
         tuple((key, Version(version)) for key, version, _ in keys),
         tuple(ttl for _, _, ttl in keys),
@@ -204,7 +204,7 @@ def test_a_group_of_an_older_level_takes_none_of_it() -> None:
 
     assert group.apply(at(0, write(session, 1, b"k", b"v", 1_000))) == early
     assert group.apply(Expire(S0, 0, 0, 1)) == early
-    assert group.apply(Prolong(S0, ((b"k", Version(1)),))) == early
+    assert group.apply(RenewTtls(S0, ((b"k", Version(1)),))) == early
     assert not [key for key in group.copy(S0) if key[:1] in (b"e", b"l", b"x")]
 
 

@@ -33,8 +33,8 @@ class Restless(ShardClocks):
 
     def said(self, times: dict[ShardId, int]) -> None:  # type: ignore[override]
         super().said(times)
-        if self._told is not None:
-            self._told.update(self._anchors)
+        if self._leader_anchors is not None:
+            self._leader_anchors.update(self._anchors)
 
 
 class Replica:

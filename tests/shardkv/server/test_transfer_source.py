@@ -13,9 +13,9 @@ from raft.types import GroupId, Index, Member, NodeId, ReplicaId
 from shardctrler.types import ConfigNumber
 from shardkv.limits import (
     HOLD_SECONDS,
-    ROUNDS_IN_VAIN_MAX,
     ROUNDS_UNTIL_SLOWER,
     SLOWED_BYTES_PER_SECOND,
+    STALLED_ROUNDS_MAX,
     WRITE_OVERHEAD_BYTES,
 )
 from shardkv.migration.progress import Progress, ProgressMeter
@@ -186,7 +186,7 @@ def test_a_copy_that_does_not_get_on_is_frozen_in_the_end(monkeypatch: pytest.Mo
     monkeypatch.setattr(transfer_source, "FREEZE_BYTES", 1)
     monkeypatch.setattr(transfer_source, "CHUNK_BYTES_MAX", 1)
 
-    assert told(rounds_until_frozen) == 1 + ROUNDS_IN_VAIN_MAX
+    assert told(rounds_until_frozen) == 1 + STALLED_ROUNDS_MAX
 
 
 def test_what_does_not_shrink_and_fits_in_one_chunk_is_frozen(
@@ -284,7 +284,7 @@ def test_rounds_in_vain_end_a_copy_also_with_others_between_them() -> None:
         rounds += 1
         counter, total = counter + 100, total + (100 if rounds % 3 else 0)
 
-    assert rounds < 3 * ROUNDS_IN_VAIN_MAX
+    assert rounds < 3 * STALLED_ROUNDS_MAX
 
 
 def test_a_slowed_writer_pays_for_its_bytes_and_never_waits_for_long() -> None:

@@ -22,7 +22,7 @@ def test_an_overflowing_table_only_overestimates(monkeypatch: pytest.MonkeyPatch
     (history, rows), rng, deleted = tracking(b""), Random(1), {}
     for version in range(1, 2000):
         key = b"%d" % rng.randrange(300)
-        history.bury(rows, key, version, NO_STAMP)
+        history.record_delete(rows, key, version, NO_STAMP)
         deleted[key] = version
 
         assert history.last_delete(rows, key) == version
@@ -34,7 +34,7 @@ def test_an_overflowing_table_only_overestimates(monkeypatch: pytest.MonkeyPatch
 def test_two_thousand_deletes_do_not_affect_other_keys() -> None:
     history, rows = tracking(b"")
     for version in range(1, 2001):
-        history.bury(rows, b"deleted %d" % version, version, NO_STAMP)
+        history.record_delete(rows, b"deleted %d" % version, version, NO_STAMP)
 
     assert {history.last_delete(rows, b"other %d" % number) for number in range(200)} == {0}
 
@@ -53,7 +53,7 @@ def test_a_stamp_is_current_until_someone_else_changes_the_key() -> None:
     history.sign(rows, b"k", 7, stamp)
     assert [history.last_writer(rows, b"k", at)[1] for at in (7, 8)] == [True, False]
 
-    history.bury(rows, b"k", 9, NO_STAMP)
+    history.record_delete(rows, b"k", 9, NO_STAMP)
     assert history.last_writer(rows, b"k", 0)[0] == NO_STAMP
     assert not [*rows.range(b"sw", b"sx")], "a deleted key leaves no row of its own"
 
@@ -61,7 +61,7 @@ def test_a_stamp_is_current_until_someone_else_changes_the_key() -> None:
 @pytest.mark.parametrize("kind", [b"g", b"h", b"w"])
 def test_a_truncated_row_stops_the_replica(kind: bytes) -> None:
     history, rows = tracking(b"cart/")
-    history.bury(rows, b"cart/8", 3, NO_STAMP)
+    history.record_delete(rows, b"cart/8", 3, NO_STAMP)
     history.sign(rows, b"cart/7", 4, Stamp(5, 1))
     ((key, row),) = rows.range(b"s" + kind, b"s" + kind + b"\xff")
     rows.put(key, row[:-1])

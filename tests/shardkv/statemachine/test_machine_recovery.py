@@ -23,9 +23,9 @@ from shardkv.protocol.commands import (
     Freeze,
     Install,
     OpenSession,
-    Prolong,
     Raise,
     Renew,
+    RenewTtls,
 )
 from shardkv.statemachine.chunks import Pulled
 from shardkv.statemachine.epochs import EPOCH, SPAN
@@ -425,7 +425,7 @@ def test_keys_that_end_are_told_of_when_their_shard_is_served_and_not_before() -
     to = target(history)
     for group in (survivor, to):
         group.apply(Raise(3))
-    ends = Prolong(S0, ((b"k", Version(1)),), (1_000,), SessionId(1), 2, 1)
+    ends = RenewTtls(S0, ((b"k", Version(1)),), (1_000,), SessionId(1), 2, 1)
     assert survivor.apply(At(((S0, 5),), 0, encode(ends))) == ok()
     assert survivor.apply(Renew(S0, N2, N3, arriving=False)) == DONE
     copy_id = survivor.machine.record(S0).copy_id

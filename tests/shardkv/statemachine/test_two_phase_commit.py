@@ -29,8 +29,8 @@ from shardkv.protocol.commands import (
     Op,
     Part,
     Prepare,
-    Prolong,
     Raise,
+    RenewTtls,
     Settle,
     TransactionId,
 )
@@ -126,7 +126,7 @@ def test_who_renews_a_key_that_was_just_written_is_not_told_that_it_is_gone(
     prepare = Prepare(S0, bank.in_a, 1, 1, bank.id(1), 1, (), (write,))
     assert bank.a.apply(At(((S0, 10),), 0, encode(prepare))) == ok(2)
     assert bank.b.apply(bank.commit(1)) == ok(1)
-    renewal = Prolong(S0, ((b"k", Version(2)),))
+    renewal = RenewTtls(S0, ((b"k", Version(2)),))
     if has_number:
         renewal = renewal._replace(ttls=(9000,), session=bank.in_a, seq=10, floor=1)
     told = At(((S0, 20),), 0, encode(renewal))
@@ -143,7 +143,7 @@ def test_a_locked_key_keeps_no_other_from_being_renewed() -> None:
     alone = Commit(S0, bank.in_a, 2, 1, (Part(S0, (), (lasting,)),))
     assert bank.a.apply(At(((S0, 10),), 0, encode(alone))) == ok(1)
     assert bank.a.apply(bank.prepare(1)).code is Code.OK
-    renewal = Prolong(S0, ((b"a", Version(7)), (b"o", Version(1))))
+    renewal = RenewTtls(S0, ((b"a", Version(7)), (b"o", Version(1))))
 
     assert bank.a.apply(At(((S0, 4000),), 0, encode(renewal))) == LOCKED
 

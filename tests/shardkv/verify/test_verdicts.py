@@ -128,7 +128,7 @@ AT_REST: Any = SimpleNamespace(
 
 def comparisons() -> Iterator[Comparison]:
     """All that three voters may say of a shard, and that nothing was compared."""
-    yield Comparison(group=VOTERS, trouble="no leader")
+    yield Comparison(group=VOTERS, failure="no leader")
     for held in product((SILENT, b"a", b"b"), repeat=2):
         said = {"n1": b"a"} | {n: d for n, d in zip(("n2", "n3"), held, strict=True) if d}
         yield Comparison(
@@ -157,7 +157,7 @@ def test_a_replica_goes_only_if_all_others_say_twice_that_it_alone_differs() -> 
 
             assert inspector.condemned == (wrong if goes else []), (one, two, heal)
             assert bool(inspector.warnings) == told, (one, two)
-            assert inspector.counts == (not first.trouble, told)
+            assert inspector.counts == (not first.failure, told)
             assert all(node in inspector.warnings[0] for node in wrong if told)
 
     asyncio.run(cases())
@@ -300,10 +300,10 @@ def test_only_states_at_the_leaders_mark_are_compared() -> None:
             found = await verifier.compare(VOTERS, deadline=loop.time() + 20)
 
             if leader.outcome != "held" or other.outcome == "another":
-                assert found.trouble and not found.held, (leader, other)
+                assert found.failure and not found.held, (leader, other)
                 continue
             fine = [node for node, one in nodes.items() if one.outcome == "held"]
-            assert not found.trouble and found.index == 5
+            assert not found.failure and found.index == 5
             assert found.held == {node: {7: b"a"} for node in fine}
             assert list(found.skipped) == [node for node in nodes if node not in fine]
             assert all(nodes[node].outcome in why for node, why in found.skipped.items())

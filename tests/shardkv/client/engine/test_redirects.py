@@ -52,14 +52,14 @@ def test_two_that_name_each_other_are_not_asked_in_a_hot_circle() -> None:
 def test_where_nobody_answers_the_other_one_is_asked() -> None:
     detours, now = Redirects(), config(A, B)
 
-    detours.unheard(now, S0, A)
+    detours.group_unresponsive(now, S0, A)
     assert detours.group(now, S0) == B, "that is not who was asked"
-    detours.unheard(now, S0, B)
+    detours.group_unresponsive(now, S0, B)
     assert detours.group(now, S0) == A
-    detours.unheard(now, S0, A)
+    detours.group_unresponsive(now, S0, A)
     assert detours.group(now, S0) == B
 
-    detours.unheard(now, S1, C)
+    detours.group_unresponsive(now, S1, C)
     assert detours.group(now, S1) == C, "it has had the shard for long"
 
 

@@ -56,7 +56,7 @@ class Group:
                 refused=lambda pending, why: pytest.fail(why),
                 rerouted=lambda gid, pending: False,
                 denied=lambda pending, error: pytest.fail(str(error)),
-                in_vain=self._in_vain,
+                member_failed=self._in_vain,
             ),
         )
         self.link.members_are(MEMBERS, NUMBER)

@@ -171,7 +171,7 @@ class Clean:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.cleaners: list[FileGarbageCollector] = []
-        monkeypatch.setattr(file_gc, "PATIENCE_SECONDS", 0.0)
+        monkeypatch.setattr(file_gc, "GRACE_SECONDS", 0.0)
         monkeypatch.setattr(file_gc, "KEPT_SECONDS", 1.0)
         monkeypatch.setattr(file_gc, "PAUSE_SECONDS", 0.0)
         make = FileGarbageCollector.__init__
@@ -388,7 +388,7 @@ def test_a_renewal_on_its_way_does_not_end_what_was_made_to_stay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "WRITING_SECONDS", 2.0)
-    give_life = Clerk.give_life
+    set_ttls = Clerk.set_ttls
     held_up: list[asyncio.Task[Any]] = []
     renews = asyncio.Event()
     writers: list[Clerk] = []
@@ -398,17 +398,17 @@ def test_a_renewal_on_its_way_does_not_end_what_was_made_to_stay(
 
         async def on_its_way() -> Any:
             await asyncio.sleep(0.5)
-            return await give_life(kv, keys, ms, **named)
+            return await set_ttls(kv, keys, ms, **named)
 
         if not ms or kv not in writers:  # a client of another test may still be renewing keys
-            return await give_life(kv, keys, ms, **named)
+            return await set_ttls(kv, keys, ms, **named)
         held_up.append(asyncio.ensure_future(on_its_way()))
         renews.set()
         return await asyncio.shield(held_up[-1])
 
     async def story(kv: Clerk) -> None:
         writers.append(kv)
-        monkeypatch.setattr(Clerk, "give_life", late)
+        monkeypatch.setattr(Clerk, "set_ttls", late)
         async with kv.files.open("f", "wb") as f:
             await f.write(LONG)
             await renews.wait()

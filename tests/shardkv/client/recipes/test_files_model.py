@@ -48,12 +48,12 @@ class Keys:
     """What files ask of a clerk, and cleaners of a replica.
 
     Args:
-        trouble: How likely a call fails; half of these were done all the same.
+        failure_rate: How likely a call fails; half of these were done all the same.
     """
 
-    def __init__(self, rng: Random, trouble: float) -> None:
+    def __init__(self, rng: Random, failure_rate: float) -> None:
         self.rng = rng
-        self.trouble = trouble
+        self.failure_rate = failure_rate
         self.lives: dict[bytes, Life] = {}
         self.version = 0
         self.config: Any = SimpleNamespace(owner=lambda shard: shard % 2)
@@ -71,7 +71,7 @@ class Keys:
     async def on_its_way(self, writes: bool = False) -> bool:
         """Takes its time. Returns whether the answer will be lost."""
         await asyncio.sleep(self.rng.choice((0.001, 0.01, 0.3)))
-        if self.rng.random() >= self.trouble:
+        if self.rng.random() >= self.failure_rate:
             return False
         if writes and self.rng.random() < 0.7:
             return True
@@ -107,7 +107,7 @@ class Keys:
         await self.answer(lost)
         return version
 
-    async def put_newly(
+    async def put_with_ttl_format(
         self, key: bytes, value: bytes, if_version: int | None, timeout: float | None
     ) -> Version:
         return await self.put(key, value, if_version=if_version)
@@ -151,7 +151,7 @@ class Keys:
         """A replica that may not have heard of it yet."""
         return ABSENT if self.rng.random() < 0.1 else await self.row_of(key, timeout)
 
-    async def give_life(
+    async def set_ttls(
         self, keys: Mapping[bytes, Version], ms: int | None, *, timeout: float | None = None
     ) -> Sequence[bytes]:
         lost = await self.on_its_way(writes=True)
@@ -176,7 +176,7 @@ class Keys:
             if row.version and key.startswith(prefix) and not key.startswith(HIDDEN):
                 yield Listed(key, row.version, row.value)
 
-    async def life(self, key: bytes) -> LifeLeft:
+    async def get_ttl(self, key: bytes) -> LifeLeft:
         await self.on_its_way()
         row = self.now(key)
         due = self.lives[key].due if row.version else None
@@ -211,16 +211,16 @@ class Keys:
             replica=SimpleNamespace(
                 store=store, core=SimpleNamespace(term=self.rng.randrange(1_000))
             ),
-            keeper=self,
+            key_expirer=self,
         )
 
 
 class World:
     """Some programs that use the files of one store."""
 
-    def __init__(self, seed: int, trouble: float) -> None:
+    def __init__(self, seed: int, failure_rate: float) -> None:
         self.rng = Random(f"files/{seed}")
-        self.keys = Keys(self.rng, trouble)
+        self.keys = Keys(self.rng, failure_rate)
         self.files = Files(self.keys, lambda: 0, self.rng)  # type: ignore[arg-type]
         self.may_be: dict[bytes, list[set[bytes | None]]] = {name: [{None}] for name in NAMES}
         """What is there, as far as the programs know; and what was."""
@@ -258,12 +258,12 @@ class World:
                 await asyncio.sleep(HOUR)
             version = await writer.close()
         except FileIsThere:
-            assert mode == "xb" and (known != {None} or self.keys.trouble), "nothing was there"
+            assert mode == "xb" and (known != {None} or self.keys.failure_rate), "nothing was there"
             return None
         except OutcomeUnknown:
             return set()
         except ShardKVError as error:
-            assert self.keys.trouble or isinstance(error, FileNotWritten), error
+            assert self.keys.failure_rate or isinstance(error, FileNotWritten), error
             return None
         finally:
             if writer is not None:
@@ -283,7 +283,7 @@ class World:
         except NoSuchFile:
             assert None in self.may_be[name][-1]
         except ShardKVError:
-            assert self.keys.trouble
+            assert self.keys.failure_rate
             self.may_be[name].append(self.may_be[name][-1] | {None})
             return
         self.may_be[name].append({None})
@@ -312,7 +312,7 @@ class World:
             assert await reader.read(0) == b""
             found = await reader.read(size)
         except ShardKVError as error:
-            assert self.keys.trouble, f"somebody reads it: {error}"
+            assert self.keys.failure_rate, f"somebody reads it: {error}"
             return
         assert found == (whole[begin:] if size < 0 else whole[begin : begin + size])
 
@@ -327,7 +327,7 @@ class World:
                 await cleaner.close()
                 cleaner = FileGarbageCollector(self.keys.server(), self.clerk)
         await asyncio.gather(*reading)
-        self.keys.trouble = 0.0
+        self.keys.failure_rate = 0.0
         await asyncio.sleep(HOUR)
         await cleaner.close()
         await asyncio.sleep(48 * HOUR)  # chunks of who died without a record end by themselves
@@ -337,8 +337,8 @@ class World:
         return SimpleNamespace(
             files=self.files,
             put=self.keys.put,
-            give_life=self.keys.give_life,
-            life=self.keys.life,
+            set_ttls=self.keys.set_ttls,
+            get_ttl=self.keys.get_ttl,
             delete=self.keys.delete,
         )
 
@@ -388,7 +388,7 @@ def test_files_are_whole_and_nothing_else_is_left(
         worlds: list[World] = []
 
         async def main(seed: int = seed, worlds: list[World] = worlds) -> None:
-            worlds.append(World(seed, trouble=(0.0, 0.02, 0.1)[seed % 3]))
+            worlds.append(World(seed, failure_rate=(0.0, 0.02, 0.1)[seed % 3]))
             await worlds[0].play()
 
         run(main(), seed=seed)
@@ -417,7 +417,7 @@ def test_a_file_appears_between_any_two_steps_of_a_cleaner(
     draw(0, monkeypatch)
 
     async def main() -> None:
-        world = World(0, trouble=0.0)
+        world = World(0, failure_rate=0.0)
         keys, made, appears = world.keys, 0, asyncio.Event()
         commit, clerk = keys.txn, world.clerk()
 
@@ -438,7 +438,7 @@ def test_a_file_appears_between_any_two_steps_of_a_cleaner(
 
         monkeypatch.setattr(keys, "txn", late)
         clerk.files = SimpleNamespace(names=step(world.files.names))
-        clerk.put, clerk.give_life = step(clerk.put), step(clerk.give_life)
+        clerk.put, clerk.set_ttls = step(clerk.put), step(clerk.set_ttls)
         cleaner = FileGarbageCollector(keys.server(), lambda: clerk)
         writing = asyncio.ensure_future(written(world.files, b"x" * 35))
         async with asyncio.timeout(HOUR):
@@ -464,7 +464,7 @@ def test_clients_are_served_between_slow_searches(monkeypatch: pytest.MonkeyPatc
             monkeypatch.setattr(loop, "_now", loop.time() + 0.05)  # the loop is blocked that long
             return []
 
-        world = World(0, trouble=0.0)
+        world = World(0, failure_rate=0.0)
         server = world.keys.server()
         server.machine.nshards, server.replica.store.reader.range = 32, slow_search
         cleaner = FileGarbageCollector(server, world.clerk)
@@ -486,7 +486,7 @@ def test_a_slow_writer_is_not_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(file_gc, "LOOK_SECONDS", 20.0)
 
     async def main() -> None:
-        world = World(0, trouble=0.0)
+        world = World(0, failure_rate=0.0)
 
         def slowly(do: Any, seconds: float) -> Any:
             async def slow(*arguments: Any, **more: Any) -> Any:
@@ -496,7 +496,7 @@ def test_a_slow_writer_is_not_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
             return slow
 
         cleaner = FileGarbageCollector(world.keys.server(), world.clerk)
-        monkeypatch.setattr(world.keys, "give_life", slowly(world.keys.give_life, 16))
+        monkeypatch.setattr(world.keys, "set_ttls", slowly(world.keys.set_ttls, 16))
         monkeypatch.setattr(world.keys, "txn", slowly(world.keys.txn, 40))
         assert await written(world.files, b"x" * 200)
         await cleaner.close()
@@ -512,7 +512,7 @@ def test_a_record_that_names_chunks_without_end_holds_up_no_other_file(
     monkeypatch.setattr(file_gc, "CHUNKS_A_LOOK", 3)
 
     async def main() -> None:
-        world = World(0, trouble=0.0)
+        world = World(0, failure_rate=0.0)
         keys, forged = world.keys, client.record_key("0" * 32)
         keys.write(forged, Record(b"b", 2**64 - 1).encode())
         cleaner = FileGarbageCollector(keys.server(), world.clerk)

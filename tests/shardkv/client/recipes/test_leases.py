@@ -47,14 +47,14 @@ class Clerk(Keys):
     """A store of three shards, some of which are silent."""
 
     def __init__(self) -> None:
-        super().__init__(Random(1), trouble=0.0)
+        super().__init__(Random(1), failure_rate=0.0)
         self.silent: set[int] = set()
         self.most = 0
 
     def shard_of(self, key: bytes) -> ShardId:
         return ShardId(key[-1] % 3)
 
-    async def prolong(self, keys: Mapping[bytes, Version], timeout: float) -> Sequence[bytes]:
+    async def renew_ttls(self, keys: Mapping[bytes, Version], timeout: float) -> Sequence[bytes]:
         (shard,) = {self.shard_of(key) for key in keys}
         self.most = max(self.most, len(keys))
         until = self.loop.time() + timeout
@@ -62,7 +62,7 @@ class Clerk(Keys):
             if self.loop.time() >= until:
                 raise Unavailable("nobody answers")
             await asyncio.sleep(0.1)
-        return await self.give_life(keys, None)
+        return await self.set_ttls(keys, None)
 
     def there(self) -> set[bytes]:
         return {key for key in list(self.lives) if self.now(key).version}
@@ -70,7 +70,7 @@ class Clerk(Keys):
 
 def test_keys_live_through_outages_shorter_than_their_ttl(monkeypatch: pytest.MonkeyPatch) -> None:
     """One shard's outage takes nothing from the others, however often it comes."""
-    monkeypatch.setattr(leases, "PROLONG_KEYS_MAX", 2)
+    monkeypatch.setattr(leases, "RENEW_KEYS_MAX", 2)
     keys = {b"key %d" % number for number in range(17)}
 
     async def main() -> None:

@@ -369,8 +369,8 @@ class Fair(World):
             assert tuple(row) == self.state_of(key), ("X2", key)
         if not self.deletes:
             lists = {key: (self.state_of(key)[0] or b"").decode().split(";")[:-1] for key in KEYS}
-            trouble = find_anomaly(list(self.steps.values()), lists)
-            assert not trouble, ("X8", trouble)
+            failure = find_anomaly(list(self.steps.values()), lists)
+            assert not failure, ("X8", failure)
 
     def element(self) -> bytes:
         self.elements += 1

@@ -102,7 +102,7 @@ class _Clerk:
     def __init__(self, rng: Random) -> None:
         self.turns, self._rng = KeyQueues(), rng
 
-    def trials(self, timeout: float) -> RetryPolicy:
+    def retry_policy(self, timeout: float) -> RetryPolicy:
         loop = asyncio.get_running_loop()
         return RetryPolicy(loop.time, round(loop.time() + timeout, 3), self._rng)
 

@@ -40,7 +40,7 @@ class Hearing:
         self.world, self.client = world, world.client()
         self.feed = ConfigFeed(self.client, world.chance.rng("feed"))
         self.access = AccessFeed(directory, aside, proves=True, **how)
-        self.keeper = self.access.keeper
+        self.authenticator = self.access.authenticator
 
     def start(self) -> "Hearing":
         self.access.start(self.client, self.feed, self.world.chance.rng("access"), sign)
@@ -50,7 +50,7 @@ class Hearing:
     async def until_heard(self, version: int) -> float:
         began = asyncio.get_running_loop().time()
         await self.world.until(
-            lambda: self.keeper.is_heard and self.keeper.users.version == version
+            lambda: self.authenticator.is_heard and self.authenticator.users.version == version
         )
         return asyncio.get_running_loop().time() - began
 
@@ -78,7 +78,7 @@ def test_new_rights_are_heard_at_once_and_outlive_the_node(tmp_path: Path) -> No
 
         assert (tmp_path / access_file.FILE).stat().st_mode & 0o777 == 0o600
         again = Hearing(world, tmp_path)  # and the controller is silent
-        assert await again.keeper.who(SHOWN) == WEB
+        assert await again.authenticator.who(SHOWN) == WEB
 
     run(main())
 
@@ -96,10 +96,10 @@ def test_a_user_is_known_before_the_node_has_heard_of_the_change(tmp_path: Path)
         await node.feed.close()  # no news any more
 
         await world.client().set_access(WITH, expected=first.version)
-        assert await node.keeper.who(SHOWN) == WEB
+        assert await node.authenticator.who(SHOWN) == WEB
 
         before, began = world.network.counts.calls, asyncio.get_running_loop().time()
-        wrong = [node.keeper.who(Credential("web", bytes([n] * 32))) for n in range(100)]
+        wrong = [node.authenticator.who(Credential("web", bytes([n] * 32))) for n in range(100)]
         refused = await asyncio.gather(*wrong, return_exceptions=True)
         assert {type(error) for error in refused} == {WrongLogin}
         assert world.network.counts.calls - before < 5
@@ -127,15 +127,15 @@ def test_who_has_yet_to_hear_lets_nobody_in(
         await world.start()
         node = Hearing(world, tmp_path)
 
-        assert node.keeper.is_heard is heard
+        assert node.authenticator.is_heard is heard
         node.access.is_signed()  # there were users: the file was lost
         with pytest.raises(Unavailable, match="not received the user table"):
-            await node.keeper.who(None)
+            await node.authenticator.who(None)
 
         version = (await world.client().set_access(WITH, expected=0)).version
         node.start()
         await node.until_heard(version)
-        assert await node.keeper.who(SHOWN) == WEB
+        assert await node.authenticator.who(SHOWN) == WEB
 
     run(main())
 
@@ -160,10 +160,10 @@ def test_a_new_node_is_open_to_whoever_founds_the_cluster(tmp_path: Path) -> Non
         world = ControllerWorld(4)
         await world.start()
         node = Hearing(world, tmp_path)
-        assert node.keeper.is_bootstrapping
-        assert not node.keeper.has_users
+        assert node.authenticator.is_bootstrapping
+        assert not node.authenticator.has_users
         told: list[bool] = []
-        node.keeper.listen(lambda: told.append(node.keeper.has_users))
+        node.authenticator.listen(lambda: told.append(node.authenticator.has_users))
 
         await world.client().join([group(1)])
         node.feed.start()
@@ -184,10 +184,10 @@ def test_a_cluster_that_is_to_be_born_protected_is_never_open(tmp_path: Path) ->
         await world.start()
         node = Hearing(world, tmp_path, born_protected=True).start()
         await asyncio.sleep(10)
-        assert not node.keeper.is_bootstrapping and not node.keeper.is_heard
+        assert not node.authenticator.is_bootstrapping and not node.authenticator.is_heard
 
         await node.until_heard((await world.client().set_access(WITH, expected=0)).version)
-        assert node.keeper.users.is_protected
+        assert node.authenticator.users.is_protected
 
     run(main())
 
@@ -203,7 +203,7 @@ def test_wrong_logins_do_not_make_the_users_too_old(tmp_path: Path) -> None:
         await node.until_heard(version)
         await asyncio.sleep(100)
 
-        wrong = asyncio.ensure_future(node.keeper.who(Credential("web", bytes(32))))
+        wrong = asyncio.ensure_future(node.authenticator.who(Credential("web", bytes(32))))
         while not wrong.done():
             assert node.access.age < 5
             await asyncio.sleep(0.0001)
@@ -222,15 +222,15 @@ def test_a_node_that_is_cut_off_for_too_long_lets_nobody_in(tmp_path: Path) -> N
         await node.until_heard(version)
         await asyncio.sleep(300)
         assert node.access.age < 5
-        assert await node.keeper.who(SHOWN) == WEB
+        assert await node.authenticator.who(SHOWN) == WEB
 
         node.cut_off()
         await asyncio.sleep(50)
-        assert await node.keeper.who(SHOWN) == WEB
+        assert await node.authenticator.who(SHOWN) == WEB
         await asyncio.sleep(20)
         assert node.access.age > 60
         with pytest.raises(Unavailable):
-            await node.keeper.who(SHOWN)
+            await node.authenticator.who(SHOWN)
 
         world.network.heal()
         assert await node.until_heard(version) < 5
@@ -250,7 +250,7 @@ def test_a_controller_that_lost_its_last_users_takes_nobodys_rights_back(tmp_pat
         await asyncio.sleep(5)
 
         with pytest.raises(WrongLogin):
-            await node.keeper.who(SHOWN)
+            await node.authenticator.who(SHOWN)
 
     run(main())
 

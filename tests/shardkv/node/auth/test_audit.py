@@ -118,7 +118,7 @@ def test_http_tells_of_logins_refusals_and_actions_and_of_no_allowed_key(tmp_pat
     lines = Lines()
 
     async def story(world: World) -> None:
-        world.fronts[0].logins.keeper.audit = lines.audit
+        world.fronts[0].logins.authenticator.audit = lines.audit
         for key in ("web/a", "web/b", "billing/7"):
             await world.http.put(f"/kv/{key}", "1", **bearer(WRITER))
         await world.http.get("/status")
@@ -145,7 +145,7 @@ def test_http_tells_of_logins_refusals_and_actions_and_of_no_allowed_key(tmp_pat
 
 
 def test_our_protocol_tells_of_the_same_and_of_what_became_of_the_users() -> None:
-    def partner(shown: Credential) -> PeerInfo:
+    def peer(shown: Credential) -> PeerInfo:
         return PeerInfo("clerk", "n1:7400", 2, shown.shown, (), "ipv6:%5B::1%5D:9")
 
     async def done(_: bytes) -> bytes:
@@ -155,17 +155,19 @@ def test_our_protocol_tells_of_the_same_and_of_what_became_of_the_users() -> Non
         return ctrl.encode_reply(ctrl.Reply(ctrl.Status.NOT_LEADER))
 
     async def main() -> None:
-        lines, keeper = Lines(), Authenticator(UserIndex(1, TABLE), silent)
-        keeper.audit = lines.audit
-        judge = AuditedCalls(RpcAuthorizer(keeper, CLUSTER, b"", None), keeper, "clients")
+        lines, authenticator = Lines(), Authenticator(UserIndex(1, TABLE), silent)
+        authenticator.audit = lines.audit
+        judge = AuditedCalls(
+            RpcAuthorizer(authenticator, CLUSTER, b"", None), authenticator, "clients"
+        )
         table = TABLE.without_user("other").with_user(user("new", reads=[b"a/"], writes=[b""]))
         table = table.with_user(WRITER._replace(secrets=()))
         change = encode_command(Request(1, 1, 0, SetAccess(1, encode_table(table))))
 
         with pytest.raises(Refused):
-            await judge.meet(partner(Credential("ops", bytes(32))))
-        await judge.meet(partner(secret("ops")))
-        ops, writer = judge.caller(partner(secret("ops"))), judge.caller(partner(secret("writer")))
+            await judge.meet(peer(Credential("ops", bytes(32))))
+        await judge.meet(peer(secret("ops")))
+        ops, writer = judge.caller(peer(secret("ops"))), judge.caller(peer(secret("writer")))
         assert ops is not None and writer is not None
         assert ops.handler("kv", b"", echo) is echo
         with pytest.raises(Refused):

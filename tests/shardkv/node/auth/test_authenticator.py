@@ -25,51 +25,51 @@ def test_a_new_user_is_known_at_once() -> None:
     """The node asks once before it refuses a name that only the controller knows yet."""
 
     async def ask() -> None:
-        keeper.replace(UserIndex(2, TABLE))
+        authenticator.replace(UserIndex(2, TABLE))
 
-    keeper = Authenticator(UserIndex(1, TABLE.without_user("web")), ask)
+    authenticator = Authenticator(UserIndex(1, TABLE.without_user("web")), ask)
 
-    assert run(keeper.who(SHOWN)) == WEB
+    assert run(authenticator.who(SHOWN)) == WEB
 
 
 def test_a_wrong_secret_is_refused_even_beside_a_good_certificate() -> None:
-    keeper = Authenticator(UserIndex(1, TABLE), silent)
+    authenticator = Authenticator(UserIndex(1, TABLE), silent)
 
-    assert run(keeper.who(None, ["ops.example"])) == OPS
+    assert run(authenticator.who(None, ["ops.example"])) == OPS
     with pytest.raises(WrongLogin):
-        run(keeper.who(Credential("web", b"\1" * 32), ["ops.example"]))
+        run(authenticator.who(Credential("web", b"\1" * 32), ["ops.example"]))
 
 
 def test_programs_have_their_tokens_before_they_are_asked() -> None:
-    keeper = Authenticator(UserIndex(0, OPEN), silent)
+    authenticator = Authenticator(UserIndex(0, OPEN), silent)
 
-    assert run(keeper.who(SHOWN)).operates
+    assert run(authenticator.who(SHOWN)).operates
 
 
 def test_nobody_comes_in_before_the_users_are_heard() -> None:
-    keeper = Authenticator(None, silent)
+    authenticator = Authenticator(None, silent)
 
     with pytest.raises(Unavailable, match="not received the user table"):
-        run(keeper.who(None))
+        run(authenticator.who(None))
 
 
 def test_who_comes_just_after_the_founding_waits_for_the_table() -> None:
     async def ask() -> None:
-        keeper.replace(UserIndex(0, OPEN))
+        authenticator.replace(UserIndex(0, OPEN))
 
-    keeper = Authenticator(None, ask, bootstrapping=True)
-    keeper.end_bootstrap()
+    authenticator = Authenticator(None, ask, bootstrapping=True)
+    authenticator.end_bootstrap()
 
-    assert run(keeper.who(None)).operates
+    assert run(authenticator.who(None)).operates
 
 
 def test_all_doors_hear_of_new_rights_in_one_turn() -> None:
-    keeper, heard = Authenticator(UserIndex(1, TABLE), silent), list[int]()
-    end = keeper.listen(lambda: heard.append(keeper.users.version))
+    authenticator, heard = Authenticator(UserIndex(1, TABLE), silent), list[int]()
+    end = authenticator.listen(lambda: heard.append(authenticator.users.version))
 
-    keeper.replace(UserIndex(2, TABLE))
+    authenticator.replace(UserIndex(2, TABLE))
     end()
-    keeper.replace(UserIndex(3, TABLE))
+    authenticator.replace(UserIndex(3, TABLE))
 
     assert heard == [2]
 

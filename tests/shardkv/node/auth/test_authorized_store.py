@@ -18,22 +18,34 @@ NOT_OFFERED = {
     # The doors have others for the same.
     *("get", "get_many", "put_many", "add", "remaining", "transact"),
     # For programs that stay connected, and for parts of the clerk itself.
-    *("at_one_node", "keeps_by"),  # of writes that one node keeps
+    *("at_one_node", "set_hint_node"),  # of writes that one node keeps
     *(
         "view",
         "cache",
         "lease",
         "lock",
         "holder",
-        "standing",
-        "trials",
+        "queue_status",
+        "retry_policy",
         "turns",
         "rng",
         "clock",
         "shard_of",
     ),
-    *("near_row_of", "put_newly", "txn_at", "prolong", "give_life", "shards_of", "config"),
-    *("asked", "asked_life", "asked_put"),  # for the Redis gateway, whose clerks are its users'
+    *(
+        "near_row_of",
+        "put_with_ttl_format",
+        "txn_at",
+        "renew_ttls",
+        "set_ttls",
+        "shards_of",
+        "config",
+    ),
+    *(
+        "start_get",
+        "start_get_ttl",
+        "start_put",
+    ),  # for the Redis gateway, whose clerks are its users'
     "read_locked",  # also for the Redis gateway
     *("engine", "engine_for", "remember", "watches_reads"),  # for `CallingThread`
     *("compact", "compacts_with"),  # for an embedded store

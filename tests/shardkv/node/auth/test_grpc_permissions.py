@@ -61,8 +61,8 @@ REFUSED = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 class Port:
     """A typed client of the port."""
 
-    def __init__(self, channel: grpc.aio.Channel, keeper: Any) -> None:
-        self._channel, self.keeper = channel, keeper
+    def __init__(self, channel: grpc.aio.Channel, authenticator: Any) -> None:
+        self._channel, self.authenticator = channel, authenticator
 
     def call(self, name: str, request: Any, one: Any) -> Any:
         described = kv.DESCRIPTOR.services_by_name["Kv"].methods_by_name[name]
@@ -92,7 +92,7 @@ async def port(directory: Path, table: Any = TABLE) -> AsyncIterator[Port]:
         transport = GrpcTransport(CLUSTER, "n1", address=Address("127.0.0.1:0"))
         transport.serve_kv(TypedAuthenticator(lambda: clerk, lambda: STATUS, shown))
         async with grpc.aio.insecure_channel(await transport.start()) as channel:
-            yield Port(channel, shown.keeper)
+            yield Port(channel, shown.authenticator)
         await transport.close()
 
 
@@ -115,7 +115,7 @@ def test_each_call_is_for_those_who_have_its_right(tmp_path: Path) -> None:
                 may_read = {"reader"} if name in READS else set()
                 assert refused == {"anybody", "watcher", "other", "reader"} - may_read, name
                 assert said["anybody"] is grpc.StatusCode.UNAUTHENTICATED, name
-            assert asked.keeper.audit.refusals == {"grpc": 3 * len(READS) + 4 * len(WRITES)}
+            assert asked.authenticator.audit.refusals == {"grpc": 3 * len(READS) + 4 * len(WRITES)}
 
     asyncio.run(main())
 
@@ -128,7 +128,7 @@ def test_everybody_learns_how_to_log_in_and_users_more(tmp_path: Path) -> None:
             assert await asked.ask("Status", request, NOBODY) == bare
             known = await asked.ask("Status", request, WATCHER)
             assert (known.node, known.config_number) == ("n1", 3)
-            asked.keeper.replace(UserIndex(2, OPEN))
+            asked.authenticator.replace(UserIndex(2, OPEN))
             assert (await asked.ask("Status", request, NOBODY)).node == "n1"
 
     asyncio.run(main())
@@ -139,7 +139,7 @@ def test_a_stream_of_an_open_cluster_goes_on_if_its_user_has_the_right(tmp_path:
         async with port(tmp_path, OPEN) as asked:
             own, others = [asked.call("Watch", READS["Watch"], one) for one in (READER, OTHER)]
             assert (await own.read()).ready and (await others.read()).ready
-            asked.keeper.replace(UserIndex(2, TABLE))
+            asked.authenticator.replace(UserIndex(2, TABLE))
             await asked.ask("Put", WRITES["Put"], OPS)
             assert (await own.read()).changes
             assert await others.code() is grpc.StatusCode.PERMISSION_DENIED
@@ -153,7 +153,7 @@ def test_a_stream_ends_when_its_user_is_removed(tmp_path: Path) -> None:
             watches = [asked.call("Watch", READS["Watch"], one) for one in (WRITER, READER)]
             for watch in watches:
                 assert (await watch.read()).ready
-            asked.keeper.replace(UserIndex(2, TABLE.without_user("writer")))
+            asked.authenticator.replace(UserIndex(2, TABLE.without_user("writer")))
             await asked.ask("Put", WRITES["Put"], OPS)
             assert (await watches[1].read()).changes
             try:
@@ -170,7 +170,7 @@ def test_a_quiet_stream_ends_too(tmp_path: Path) -> None:
         async with port(tmp_path) as asked:
             watch = asked.call("Watch", READS["Watch"], WRITER)
             assert (await watch.read()).ready
-            asked.keeper.replace(UserIndex(2, TABLE.without_user("writer")))
+            asked.authenticator.replace(UserIndex(2, TABLE.without_user("writer")))
             async with asyncio.timeout(30):  # else it stays for ever
                 assert await watch.code() is grpc.StatusCode.UNAUTHENTICATED
 

@@ -26,9 +26,9 @@ class Door:
 
     def __init__(self, users: UserIndex = USERS) -> None:
         self.computed = 0
-        self.keeper = Authenticator(users, self._silent)
+        self.authenticator = Authenticator(users, self._silent)
         self.logins = CredentialVerifier(
-            self.keeper, self._aside, asyncio.get_running_loop().time, bytes
+            self.authenticator, self._aside, asyncio.get_running_loop().time, bytes
         )
 
     async def _silent(self) -> None:
@@ -80,7 +80,7 @@ def test_a_program_pays_for_its_password_once() -> None:
         assert await door.ask() == "ops"
         assert door.computed == 1
 
-        door.keeper.replace(UserIndex(2, TABLE))  # without that password
+        door.authenticator.replace(UserIndex(2, TABLE))  # without that password
         assert await door.ask() == "WrongLogin"
 
     story(play)
@@ -205,10 +205,10 @@ def test_a_cached_login_follows_every_change_of_the_users(shown: list[bytes]) ->
         assert (await door.logins.who(shown, HERE)).operates
 
         demoted = with_password(OPS)._replace(operates=False)
-        door.keeper.replace(UserIndex(2, TABLE.with_user(demoted)))
+        door.authenticator.replace(UserIndex(2, TABLE.with_user(demoted)))
         assert not (await door.logins.who(shown, HERE)).operates
 
-        door.keeper.replace(UserIndex(3, TABLE.without_user("ops")))
+        door.authenticator.replace(UserIndex(3, TABLE.without_user("ops")))
         with pytest.raises(WrongLogin):
             await door.logins.who(shown, HERE)
 

@@ -36,9 +36,11 @@ class Server:
         self.hashes = 0
         self._kind = kind
         self._version = 0
-        self._keeper = Authenticator(None, lambda: asyncio.sleep(0))
+        self._authenticator = Authenticator(None, lambda: asyncio.sleep(0))
         time = asyncio.get_running_loop().time
-        self._logins = CredentialVerifier(self._keeper, self._aside, time, Random(1).randbytes)
+        self._logins = CredentialVerifier(
+            self._authenticator, self._aside, time, Random(1).randbytes
+        )
         self.accounts = Accounts(self, time, Random(1), self._aside)
         self.set_password(NEW)
 
@@ -46,7 +48,7 @@ class Server:
         digest = hashlib.sha256(quick_hash("ops", password, SALT).secret).digest()
         self._version += 1
         user = OPS._replace(secrets=(with_password(OPS).secrets[-1]._replace(digest=digest),))
-        self._keeper.replace(UserIndex(self._version, TABLE.with_user(user)))
+        self._authenticator.replace(UserIndex(self._version, TABLE.with_user(user)))
 
     async def login(self, password: str, name: str = "ops") -> str:
         login = self._logins.password if self._kind == "node" else self.accounts.login
@@ -71,7 +73,7 @@ class Server:
     @asynccontextmanager
     async def opened(self, credential: Credential) -> AsyncIterator[tuple[StoreSession, Identity]]:
         async def who(_: bool) -> Identity:
-            return Identity(self._keeper.known(credential).name, 1, (), ())
+            return Identity(self._authenticator.known(credential).name, 1, (), ())
 
         first, store = await who(False), FakeStore()
         clerk = Clerk(store, store, rng=Random(1))

@@ -44,7 +44,7 @@ from shardkv.protocol import (
 )
 from shardkv.protocol.causal_tokens import NOTHING
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Part, Prolong
+from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Part, RenewTtls
 from shardkv.settings import sources
 from shardkv.transactions import Value
 from shardkv.types import Put
@@ -71,7 +71,10 @@ def test_each_method_that_a_node_serves_has_a_rule(tmp_path: Path) -> None:
         try:
             await node.start()
             wire = node._client_transport.server._wire
-            return {*wire.call_handlers, *wire._judge.own(PeerInfo("", "", 2, b"", (), ""), ())}
+            return {
+                *wire.call_handlers,
+                *wire._authorizer.own(PeerInfo("", "", 2, b"", (), ""), ()),
+            }
         finally:
             await node.stop(hand_over=False)
 
@@ -85,7 +88,9 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         gid, 0, False, 0, key, True, 9, 999, (lists.ShardCursor(0, None, NOTHING),)
     )
     read = reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NOTHING),))
-    watch = change_feed.NewsQuestion(gid, 0, 0, key, True, (change_feed.WatchPosition((0,), None),))
+    watch = change_feed.ChangeFeedRequest(
+        gid, 0, 0, key, True, (change_feed.WatchPosition((0,), None),)
+    )
     reading = {
         kv.KV: kv.encode_frame(gid, 0, [kv.Get(key)]),
         kv.KV_3: kv.encode_frame(gid, 0, [kv.GetTtl(key)]),
@@ -112,7 +117,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
     writing = {
         kv.KV: kv.encode_frame(gid, 0, [encode(Mutation(Op.DELETE, 0, 9, 1, 1, key))]),
         kv.KV_2: kv.encode_frame(gid, 0, [commit]),
-        kv.KV_3: kv.encode_frame(gid, 0, [encode(Prolong(0, ((key, 1),)))]),
+        kv.KV_3: kv.encode_frame(gid, 0, [encode(RenewTtls(0, ((key, 1),)))]),
         kv.KV_4: kv.encode_frame(gid, 0, [commit]),
         kv.KV_6: kv.encode_frame(gid, 0, [commit]),
         hinted_handoff.KEEP: hinted_handoff.encode_question(
@@ -328,7 +333,7 @@ def test_a_limited_user_finds_each_door_as_the_model(seed: int, tmp_path: Path) 
 
     async def story(world: World) -> None:
         rng, front = Random(seed), world.fronts[0]
-        judged = Judged(world.cluster, front.logins.keeper)
+        judged = Judged(world.cluster, front.logins.authenticator)
         clerk, door = (
             judged.clerk(TWIN),
             TypedAuthenticator(lambda: front.clerk, front.facts, front.logins),

@@ -37,7 +37,7 @@ async def asks_nobody() -> None:
     """The controller knows no more than this node."""
 
 
-def partner(credential: bytes = b"", *names: str, sender: str = "clerk") -> PeerInfo:
+def peer(credential: bytes = b"", *names: str, sender: str = "clerk") -> PeerInfo:
     return PeerInfo(sender, "n1:7400", 2, credential, names, "ipv4:127.0.0.1:9")
 
 
@@ -54,13 +54,13 @@ def refusal(ask: Callable[[], object]) -> str:
 def test_no_call_is_looked_at_of_those_who_may_do_everything() -> None:
     node = node_proof(SECRET, CLUSTER, "n2", "n1:7400")
 
-    assert callers(UserIndex(0, OPEN)).caller(partner()) is None
-    assert callers(UserIndex(1, OPEN)).caller(partner(WEB.shown)) is None
+    assert callers(UserIndex(0, OPEN)).caller(peer()) is None
+    assert callers(UserIndex(1, OPEN)).caller(peer(WEB.shown)) is None
     with_users = PROTECTED.table.with_user(OPEN.anybody)
-    assert callers(UserIndex(1, with_users)).caller(partner(WEB.shown)) is None
-    assert callers().caller(partner(OPS.shown)) is None
-    assert callers().caller(partner(node, sender="n2")) is None
-    assert callers(None).caller(partner(node, sender="n2")) is None
+    assert callers(UserIndex(1, with_users)).caller(peer(WEB.shown)) is None
+    assert callers().caller(peer(OPS.shown)) is None
+    assert callers().caller(peer(node, sender="n2")) is None
+    assert callers(None).caller(peer(node, sender="n2")) is None
 
 
 def test_whoever_shows_nothing_or_something_wrong_is_sent_away() -> None:
@@ -70,31 +70,31 @@ def test_whoever_shows_nothing_or_something_wrong_is_sent_away() -> None:
     asks = "UNAUTHENTICATED: this cluster asks who you are: `shar"
     wrong = "UNAUTHENTICATED: no user has this name and secret"
     cases = {
-        partner(): asks,
-        partner(
+        peer(): asks,
+        peer(
             node, sender="n3"
         ): "PERMISSION_DENIED: 'n3' failed to authenticate as a nod",  # another's proof
-        partner(node_proof(b"guessed", CLUSTER, "n2", "n1:7400"), sender="n2"): (
+        peer(node_proof(b"guessed", CLUSTER, "n2", "n1:7400"), sender="n2"): (
             "PERMISSION_DENIED: 'n2' failed to authenticate as a nod"
         ),
-        partner(b"t" + b"web"): wrong,
-        partner(Credential("web", stored).shown): wrong,
-        partner(Credential("nobody", WEB.secret).shown): wrong,
+        peer(b"t" + b"web"): wrong,
+        peer(Credential("web", stored).shown): wrong,
+        peer(Credential("nobody", WEB.secret).shown): wrong,
     }
     for stranger, said in cases.items():
         assert refusal(lambda stranger=stranger: callers().caller(stranger)) == said
-    older = partner()._replace(version=1)
+    older = peer()._replace(version=1)
     assert refusal(lambda: callers().caller(older)).startswith("PERMISSION_DENIED: this cluster")
-    assert refusal(lambda: callers(None).caller(partner(OPS.shown))).startswith("UNAVAILABLE")
+    assert refusal(lambda: callers(None).caller(peer(OPS.shown))).startswith("UNAVAILABLE")
 
 
 def test_at_the_peers_port_only_nodes_speak_once_there_are_users() -> None:
-    node = partner(node_proof(SECRET, CLUSTER, "n2", "n1:7400"), sender="n2")
+    node = peer(node_proof(SECRET, CLUSTER, "n2", "n1:7400"), sender="n2")
     for users in (UserIndex(0, OPEN), UserIndex(1, OPEN), PROTECTED, None):
         assert callers(users, only_nodes=True).caller(node) is None
 
-    callers(UserIndex(0, OPEN), only_nodes=True).caller(partner(sender="n2"))
-    for stranger in (partner(sender="n2"), partner(OPS.shown)):
+    callers(UserIndex(0, OPEN), only_nodes=True).caller(peer(sender="n2"))
+    for stranger in (peer(sender="n2"), peer(OPS.shown)):
         for users in (UserIndex(1, OPEN), PROTECTED, None):
             said = refusal(lambda: callers(users, only_nodes=True).caller(stranger))  # noqa: B023
             assert said.startswith("PERMISSION_DENIED"), said
@@ -104,7 +104,7 @@ def test_at_the_peers_port_only_nodes_speak_once_there_are_users() -> None:
 def test_users_ask_for_what_they_have_a_right_to(backs_up: bool) -> None:
     """What has no rule is refused."""
     table = PROTECTED.table.with_user(user(WEB, writes=(ALL,), backs_up=backs_up))
-    limited = callers(UserIndex(2, table)).caller(partner(WEB.shown))
+    limited = callers(UserIndex(2, table)).caller(peer(WEB.shown))
     assert limited is not None
 
     def answered(method: str) -> bool:
@@ -127,10 +127,10 @@ def test_a_certificate_of_a_node_or_a_user_says_who_it_is(tmp_path: Path) -> Non
     table = PROTECTED.table.with_user(nightly)
     judge = RpcAuthorizer(Authenticator(UserIndex(2, table), asks_nobody), CLUSTER, b"", known)
 
-    assert isinstance(judge.caller(partner(b"", "10.0.0.2", sender="n2")), NodeGuard)
-    assert isinstance(judge.caller(partner(b"", "n2", sender="n2")), NodeGuard)
-    limited = judge.caller(partner(b"", "nightly.example"))
+    assert isinstance(judge.caller(peer(b"", "10.0.0.2", sender="n2")), NodeGuard)
+    assert isinstance(judge.caller(peer(b"", "n2", sender="n2")), NodeGuard)
+    limited = judge.caller(peer(b"", "nightly.example"))
     assert limited is not None and not isinstance(limited, NodeGuard)
     # A secret decides alone.
-    assert "no user has" in refusal(lambda: judge.caller(partner(b"tx", "10.0.0.2", sender="n2")))
-    assert "asks who" in refusal(lambda: judge.caller(partner(b"", "app.example")))
+    assert "no user has" in refusal(lambda: judge.caller(peer(b"tx", "10.0.0.2", sender="n2")))
+    assert "asks who" in refusal(lambda: judge.caller(peer(b"", "app.example")))

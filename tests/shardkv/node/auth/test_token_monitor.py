@@ -30,13 +30,13 @@ HEADER = [bearer(WRITER)["authorization"].encode()]
 async def node(directory: Path) -> AsyncIterator[CredentialVerifier]:
     loop = asyncio.get_running_loop()
     began = loop.time()
-    keeper = Authenticator(
+    authenticator = Authenticator(
         UserIndex(1, EXPIRING), silent, wall_clock=lambda: START + loop.time() - began
     )
-    monitor = TokenMonitor(keeper, directory, at_once)
+    monitor = TokenMonitor(authenticator, directory, at_once)
     monitor.start()
     try:
-        yield CredentialVerifier(keeper, at_once, loop.time, Random(1).randbytes)
+        yield CredentialVerifier(authenticator, at_once, loop.time, Random(1).randbytes)
     finally:
         await monitor.close()
 
@@ -49,8 +49,8 @@ def test_a_cached_login_ends_when_its_token_expires(tmp_path: Path) -> None:
             await asyncio.sleep(0.02)
             with pytest.raises(TokenExpired):
                 await logins.who(HEADER, "host")
-            assert logins.keeper.known(secret(OPS.name)) == OPS
-            assert logins.keeper.last_used[TOKEN.id] < EXPIRES
+            assert logins.authenticator.known(secret(OPS.name)) == OPS
+            assert logins.authenticator.last_used[TOKEN.id] < EXPIRES
 
     run(main())
 
@@ -60,7 +60,7 @@ def test_a_step_of_the_clock_is_noticed(tmp_path: Path) -> None:
         async with node(tmp_path) as logins:
             await logins.who(HEADER, "host")
             await asyncio.sleep(0.1)
-            logins.keeper.wall_clock = lambda: EXPIRES
+            logins.authenticator.wall_clock = lambda: EXPIRES
             await asyncio.sleep(CLOCK_SECONDS)
             with pytest.raises(TokenExpired):
                 await logins.who(HEADER, "host")
@@ -69,34 +69,34 @@ def test_a_step_of_the_clock_is_noticed(tmp_path: Path) -> None:
 
 
 def test_an_expired_token_is_treated_like_a_revoked_one_but_only_its_holder_learns_why() -> None:
-    keeper = Authenticator(UserIndex(1, EXPIRING), silent, wall_clock=lambda: EXPIRES)
+    authenticator = Authenticator(UserIndex(1, EXPIRING), silent, wall_clock=lambda: EXPIRES)
 
     with pytest.raises(WrongLogin) as wrong:
-        keeper.known(secret(WRITER.name)._replace(secret=bytes(32)))
+        authenticator.known(secret(WRITER.name)._replace(secret=bytes(32)))
     assert type(wrong.value) is WrongLogin
-    keeper.replace(UserIndex(2, EXPIRING.with_user(OPEN.anybody)))
-    assert keeper.known(secret(WRITER.name)) == OPEN.anybody
+    authenticator.replace(UserIndex(2, EXPIRING.with_user(OPEN.anybody)))
+    assert authenticator.known(secret(WRITER.name)) == OPEN.anybody
 
 
 def test_cached_logins_and_open_connections_count_as_use_and_are_saved(tmp_path: Path) -> None:
     async def main() -> None:
         async with node(tmp_path) as logins:
-            keeper = logins.keeper
+            authenticator = logins.authenticator
 
             def open_connection() -> None:
-                keeper.known(secret(OPS.name))
+                authenticator.known(secret(OPS.name))
 
-            keeper.listen(open_connection)
+            authenticator.listen(open_connection)
             for _ in range(125):
                 await logins.who(HEADER, "host")
                 await asyncio.sleep(1)
             after_a_crash = token_usage_file.read(tmp_path)
             assert after_a_crash[OPS.tokens[0].id] == START + 2 * USAGE_SECONDS
             assert after_a_crash[TOKEN.id] >= START + USAGE_SECONDS
-            assert keeper.last_used[TOKEN.id] >= START + 2 * USAGE_SECONDS
+            assert authenticator.last_used[TOKEN.id] >= START + 2 * USAGE_SECONDS
         async with node(tmp_path) as restarted:
-            assert restarted.keeper.last_used == keeper.last_used
-            restarted.keeper.replace(UserIndex(2, EXPIRING.without_user(WRITER.name)))
+            assert restarted.authenticator.last_used == authenticator.last_used
+            restarted.authenticator.replace(UserIndex(2, EXPIRING.without_user(WRITER.name)))
         assert list(token_usage_file.read(tmp_path)) == [OPS.tokens[0].id]
 
     run(main())
@@ -116,15 +116,15 @@ def test_a_damaged_file_is_reported_and_ignored(
 
 def test_a_web_ui_session_ends_with_its_token(tmp_path: Path) -> None:
     async def story(world: World) -> None:
-        http, keeper = world.http, world.fronts[0].logins.keeper
+        http, authenticator = world.http, world.fronts[0].logins.authenticator
         body = json.dumps({"name": WRITER.name, "secret": secret(WRITER.name).token}).encode()
-        keeper.wall_clock = lambda: START
+        authenticator.wall_clock = lambda: START
         said = await http.ask("POST", "/login", body, JSON)
         cookie = said.headers["set-cookie"].partition(";")[0]
         session = {"cookie": cookie, "shardkv-page": said.json()["page"]}
         assert (await http.get("/kv/web/a", **session)).status == 404
 
-        keeper.wall_clock = lambda: EXPIRES
+        authenticator.wall_clock = lambda: EXPIRES
 
         ended = await http.get("/kv/web/a", **session)
         assert (ended.problem, ended.json()["detail"]) == ("login-required", str(TokenExpired()))
