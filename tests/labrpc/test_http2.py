@@ -18,7 +18,7 @@ from labrpc.grpc import http2, huffman, resolver, tls
 from labrpc.grpc.discovery import cluster_at
 from labrpc.grpc.status import StatusCode
 from labrpc.grpc.transport import GrpcTransport
-from labrpc.limits import BODY_BYTES_MAX
+from labrpc.limits import BODY_BYTES_MAX, PortLimits
 from labrpc.transport import Address
 from tests.support.certs import Authority
 from tests.support.steady_loop import run_steadily
@@ -34,11 +34,13 @@ def _without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 def test_large_messages_wait_for_room_and_come_whole() -> None:
-    """Each is larger than what may be under way, and than a frame."""
+    """Each message is larger than the flow control window and than an HTTP/2 frame."""
+    # Unread responses count against the server's limit too, so it must fit all eight messages.
+    limits = PortLimits(connection_bytes_max=9 * BODY_BYTES_MAX)
 
     async def scenario() -> None:
         bodies = [Random(n).randbytes(BODY_BYTES_MAX - n) for n in range(4)]
-        async with server(echo=echo) as peer, client(direct=False) as me:
+        async with server(echo=echo, limits=limits) as peer, client(direct=False) as me:
             calls = (me.call(peer.address, "echo", body, timeout=SOON) for body in bodies)
             assert await asyncio.gather(*calls) == bodies
             for n in range(200):  # more than a window in all
