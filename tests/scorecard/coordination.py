@@ -252,7 +252,7 @@ def renews_what_is_gone(patch: pytest.MonkeyPatch) -> None:
         await self._clerk.renew_ttls({self.key: self.token}, seconds)
         self._validity.renewed(sent, clock())
 
-    patch.setattr(Claim, "_renew_ttls", broken)
+    patch.setattr(Claim, "_renew_claim", broken)
 
 
 def tells_after_a_ttl(patch: pytest.MonkeyPatch) -> None:
