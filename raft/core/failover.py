@@ -4,7 +4,7 @@ A follower normally waits for an election timeout before it campaigns. When the 
 that the leader's process is down (`labrpc.transport.Transport.on_peer_down`), the follower forgets
 the leader immediately, so it grants pre-votes, and it soon requests pre-votes itself.
 
-**Invariant: a report changes only when a pre-vote is held, never what is needed to win it.** The
+**Invariant: a report makes a pre-vote happen earlier, but never reduces what it takes to win.** The
 report changes no term, vote or log entry, and the next message from the leader cancels it. The
 leader and every voter in contact with it still reject pre-votes. So false reports at a minority of
 the voters cannot depose a leader or raise a term, however often they occur. A connection that is
@@ -20,6 +20,12 @@ All followers get the report at almost the same time, so random timeouts would h
 avoid split votes. Instead the voters take turns, in the order of their node names. All groups use
 the same order, which keeps their leaders together (see `election_timeout.py`). If a voter's log is
 behind, its pre-vote fails and the next voter follows one turn later.
+
+Pre-votes overlap when messages take longer than a turn, for example while two followers connect to
+each other for the first time. If both succeeded, the votes would split and the group would have to
+wait for an election timeout. A replica therefore either grants the other pre-vote and abandons its
+own, or continues and ignores the other (`Failover.yields_to`). It cannot grant and continue,
+because a late grant also counts toward the sender's next attempt.
 """
 
 from typing import Final
@@ -80,10 +86,9 @@ class Failover:
         return now + (len(self._ahead) + 1) * self._turn
 
     def yields_to(self, competitor: RequestVote, last: EntryId) -> bool:
-        """Return whether to abandon this replica's pre-vote after granting the rival's.
+        """Return whether to abandon this replica's pre-vote in favor of one that it could grant.
 
-        On a slow network two pre-votes can cross. If both succeeded, the votes would split. The
-        replica with the better log continues, or the earlier one if the logs are equal.
+        The replica with the better log continues, or the earlier one if the logs are equal.
 
         Args:
             last: The last entry of this replica's log.

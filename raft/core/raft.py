@@ -242,13 +242,15 @@ class Raft(RaftStatus):
         if state.role is Role.LEADER and not request.pre:
             election.reject_vote_request(state, request)
             return
-        election.handle_vote_request(state, request, now)
         failover = state.failover_at(now)
         if failover is not None and request.pre and election.can_grant_vote(state, request):
-            # The rival may win, so do not compete with it.
-            state.election_at = max(state.election_at, failover.attempt_after_grant(now))
             if failover.yields_to(request, state.log.last):
                 self._become_follower(state.term, NO_REPLICA, now)
+            elif state.role is Role.PRE_CANDIDATE:
+                return  # A grant could let both pre-votes succeed, which would split the votes.
+            # The sender may win, so do not compete with it.
+            state.election_at = max(state.election_at, failover.attempt_after_grant(now))
+        election.handle_vote_request(state, request, now)
 
     def _on_vote_reply(self, reply: VoteReply, now: float) -> None:
         state, candidacy = self._state, self._candidacy

@@ -127,6 +127,24 @@ def test_pre_votes_that_cross_on_a_slow_link_do_not_split_the_votes(seed: int) -
     run(main())
 
 
+@pytest.mark.parametrize("from_second", [0.001, 0.03, 0.06, 0.09, 0.12])
+@pytest.mark.parametrize("from_first", [0.001, 0.03, 0.06, 0.09, 0.12])
+def test_pre_votes_that_are_retried_before_their_replies_do_not_split_the_votes(
+    from_first: float, from_second: float
+) -> None:
+    """Followers first connect to each other when the leader dies, which can take several turns."""
+
+    async def main() -> None:
+        world, leader, (first, second) = await group(1, 3)
+        for source, target, delay in ((first, second, from_first), (second, first, from_second)):
+            slow = HEALTHY.with_(delay_seconds_min=delay, delay_seconds_max=delay + 0.001)
+            world.network.set_faults(slow, source.address, target.address)
+
+        await kill_and_write(world, leader, 5)
+
+    run(main())
+
+
 def test_five_voters_fail_over_early_when_the_first_in_turn_is_down_too() -> None:
     async def main() -> None:
         world, leader, followers = await group(1, 5)
