@@ -23,7 +23,7 @@ def test_a_release_is_the_full_hash_of_a_commit_with_that_version(
     command = ["git", "show", f"{RELEASES[version]}:pyproject.toml"]
     project = tomllib.loads(subprocess.check_output(command, cwd=ROOT, text=True))["project"]
 
-    assert project["version"] == version
+    assert project["version"] == version.partition("+")[0]
 
 
 @pytest.mark.parametrize(

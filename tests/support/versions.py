@@ -36,9 +36,18 @@ BEFORE_USERS = "07cf536ff06392c5d18e3dfb86dfccd0904fba35"
 """0.2.0, the last release with protocol version 1."""
 RELEASE_0_3 = "cc9cfa100585d2ebe8381fa569111df447744482"
 """0.3.0, the first release with users, hinted writes and the Redis gateway."""
-RELEASE_0_4 = "72200ff4285728dcd9bdbe30f4a5c7d3e832cab2"
-RELEASES = {"0.1.0": FIRST, "0.2.0": BEFORE_USERS, "0.3.0": RELEASE_0_3, "0.4.0": RELEASE_0_4}
-"""The commit of each released version."""
+EARLY_0_4 = "72200ff4285728dcd9bdbe30f4a5c7d3e832cab2"
+"""An earlier commit that reports 0.4.0, without large transactions and segmented collections."""
+RELEASE_0_4 = "dbe07f593dbd9caeff24d5a9d98f1f1d7dd15f94"
+"""0.4.0, the first release with node states, large transactions and segmented collections."""
+RELEASES = {
+    "0.1.0": FIRST,
+    "0.2.0": BEFORE_USERS,
+    "0.3.0": RELEASE_0_3,
+    "0.4.0+early": EARLY_0_4,
+    "0.4.0": RELEASE_0_4,
+}
+"""The commit of each released version. A `+` suffix tells commits of one version apart."""
 
 _AS_IT_WAS = (
     "import runpy, sys; sys.path.insert(0, sys.argv.pop(1)); "

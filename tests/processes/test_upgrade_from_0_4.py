@@ -1,0 +1,72 @@
+"""Tests a rolling upgrade from 0.4.0, with large transactions and segmented Redis collections.
+
+The nodes and a gateway of 0.4.0 store the data. A real Redis server receives the same commands and
+serves as the model.
+"""
+
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from shardkv import limits
+from tests.support.processes import running, wait_for
+from tests.support.redis_gateways import gateway
+from tests.support.redis_mirror import READ_ALL, Command, compare, connected, read_all
+from tests.support.redis_wire import real_server
+from tests.support.versions import RELEASE_0_4, version_of
+
+pytestmark = pytest.mark.release
+KEYS = [f"bulk/{number:05}" for number in range(2 * limits.TRANSACTION_OPERATIONS_MAX)]
+
+
+def grow(kind: str, numbers: range) -> list[Command]:
+    """Return commands that add about 200 bytes for each number to the key `kind`."""
+    items = [(number, f"{number:07}" * 28) for number in numbers]
+    return {
+        "hash": [("HSET", kind, number, item) for number, item in items],
+        "set": [("SADD", kind, item) for _, item in items],
+        "zset": [("ZADD", kind, number % 97, item) for number, item in items],
+        "list": [("RPUSH", kind, item) for _, item in items],
+        "stream": [("XADD", kind, f"{number + 1}-1", "f", item) for number, item in items],
+    }[kind]
+
+
+def large_transaction(value: str) -> list[Command]:
+    """Return a command that exceeds both limits of an ordinary transaction."""
+    return [("MSET", *[word for key in KEYS for word in (key, value * 1_000)])]
+
+
+def test_data_of_0_4_stays_whole_and_writable_during_and_after_an_upgrade(tmp_path: Path) -> None:
+    old_program = version_of(RELEASE_0_4, tmp_path / "old")
+    (tmp_path / "real").mkdir()
+    everything = [("MGET", *KEYS), *[read for kind in READ_ALL for read in read_all(kind, kind)]]
+    with ExitStack() as stack:
+        port = stack.enter_context(real_server(tmp_path / "real"))
+        real = stack.enter_context(connected(f"redis://127.0.0.1:{port}"))
+        settings = {"PYTHONPATH": old_program[-1]}
+        cluster = stack.enter_context(running(tmp_path / "cluster", groups=2, settings=settings))
+        del cluster.settings["PYTHONPATH"]
+        assert b"0.4.0" in cluster.cli("status", "--json").out
+        old = stack.enter_context(connected(stack.enter_context(gateway(cluster, old_program))))
+        compare(old, real, large_transaction("a"))
+        for kind in READ_ALL:
+            compare(old, real, grow(kind, range(600)))
+            assert cluster.cli("list", f"{{{kind}}}").out, "the collection has segments"
+        compare(old, real, [("XGROUP", "CREATE", "stream", "g", 0)])
+
+        new = stack.enter_context(connected(stack.enter_context(gateway(cluster))))
+        for step, name in enumerate(cluster.nodes, start=1):
+            cluster.kill(name)
+            cluster.restart(name)
+            cluster.wait_until_healthy()
+            writer, reader = (new, old) if step % 2 else (old, new)
+            compare(writer, real, everything)
+            compare(writer, real, large_transaction(name[-1]))
+            for kind in READ_ALL:
+                compare(writer, real, grow(kind, range(600 * step, 600 * step + 200)))
+            compare(reader, real, everything)
+        assert b"0.4.0" not in cluster.cli("status", "--json").out
+
+        compare(new, real, [("DEL", *READ_ALL)])
+        wait_for(lambda: not cluster.cli("list", "{").out, "the removal of the segments")
