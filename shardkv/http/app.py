@@ -26,9 +26,17 @@ from shardkv.http.browser_origin import (
     unknown_page_reply,
 )
 from shardkv.http.conditions import check_any, check_write
+from shardkv.http.limits import JSON_BODY_BYTES_MAX
 from shardkv.http.message import ClientGone, Header, Headers, Request
 from shardkv.http.metrics import HttpMetrics
-from shardkv.http.problems import Problem, internal, no_such_path, problem_of
+from shardkv.http.problems import (
+    BadRequest,
+    Problem,
+    UnknownOption,
+    internal,
+    no_such_path,
+    problem_of,
+)
 from shardkv.http.replies import (
     ALWAYS,
     AS_IT_IS,
@@ -233,8 +241,13 @@ class App:
                 return method_not_allowed(methods)
             by.lasts = route.kind in _LONG_RUNNING
             await by.still()
-            if route.takes is not None:
-                check_write(request.headers, route.takes, route.instead)
+            options = route.options
+            if options is not None:
+                check_write(request.headers, options.headers, route.instead)
+                if not options.lookalikes.isdisjoint(request.headers.by_name):
+                    raise options.lookalike_error(request.headers)
+                if not options.has_body and (unused := await body.read(JSON_BODY_BYTES_MAX)):
+                    options.check_unused_body(unused)
             client = request.connection.peer.address
             context = RequestContext(
                 request.method, rest, request.query, request.headers, body, client, by
@@ -243,7 +256,7 @@ class App:
             if isinstance(reply, StreamingReply):
                 return reply._replace(pieces=_authorized_chunks(reply, by))
             # The read may have waited a long time, so authorize again before revealing its result.
-            if route.takes is None:
+            if options is None:
                 await by.still()
             return reply
         except (Problem, ShardKVError, ShardCtrlerError) as error:
@@ -253,7 +266,7 @@ class App:
                 by.audit.refusal(by.audit_event, error.name)
             if isinstance(error, UnknownOrigin) and accepts_html(request.headers):
                 return unknown_page_reply()
-            answer = error_reply(error)
+            answer = problem_reply(_explained(error, route))
             if answer.status in (429, 503) and _is_event_source(request.headers):
                 return event_stream_retry_reply(answer)
             return answer
@@ -309,6 +322,15 @@ async def _audited(route: "Route", context: RequestContext) -> Reply | Streaming
     return reply
 
 
+def _explained(error: Problem | ShardKVError | ShardCtrlerError, route: "Route | None") -> Problem:
+    """Return the problem for an error, with the advice that depends on the whole request."""
+    problem = error if isinstance(error, Problem) else problem_of(error)
+    options = None if route is None else route.options
+    if isinstance(problem, UnknownOption) and options and (hint := options.hint(problem.option)):
+        return BadRequest(f"{problem.rejection}; {hint}")
+    return problem
+
+
 def _is_event_source(headers: Headers) -> bool:
     """Return whether the request comes from a browser's `EventSource`.
 
@@ -330,16 +352,6 @@ def _trace_attributes(request: Request) -> dict[str, str | int]:
         if place is not None:
             about |= {f"{name}.address": place[0], f"{name}.port": place[1]}
     return about
-
-
-def error_reply(error: Exception) -> Reply:
-    """Return the response for an error."""
-    if isinstance(error, Problem):
-        return problem_reply(error)
-    if isinstance(error, ShardKVError | ShardCtrlerError):
-        return problem_reply(problem_of(error))
-    log.error("unexpected error while handling a request", exc_info=error)
-    return problem_reply(internal())
 
 
 def method_not_allowed(handlers: Iterable[str]) -> Reply:

@@ -22,10 +22,10 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from enum import Enum
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from shardkv.http.message import Headers
-from shardkv.http.problems import BadRequest, Problem
+from shardkv.http.problems import BadRequest, Problem, UnknownOption
 from shardkv.http.requests import header, list_header
 from shardkv.limits import INTEGER_MAX
 from shardkv.util.text import quoted
@@ -92,7 +92,11 @@ class Condition(NamedTuple):
             is_meant = match.name(there) and bool(there.tags)
         else:
             since = self.unmodified_since
-            is_meant = since is None or modified is None or modified <= since
+            if since is None or modified is None:
+                # A value has no date, and may have replaced the file that the writer expects.
+                is_meant = since is None or reads or there.is_free
+            else:
+                is_meant = modified <= since
         if not is_meant:
             return Verdict.UNMET
         if none_match is not None:
@@ -249,14 +253,8 @@ _WRITE_MODIFIERS: Final[Mapping[bytes, str]] = {
     b"x-http-method-override": _METHOD,
     b"x-method-override": _METHOD,
 }
-"""Headers that change the meaning of a write, with the hint to show if the route has none."""
+"""Headers that change the meaning of a write, with a hint unless it depends on the route."""
 _CHECKED: Final = frozenset({*_WRITE_MODIFIERS, b"content-encoding"})
-
-
-def accepted_headers(spec: Mapping[str, Any]) -> frozenset[bytes]:
-    """Return the headers that a route accepts according to its OpenAPI specification."""
-    parameters = spec.get("parameters", ())
-    return frozenset([p["name"].lower().encode() for p in parameters if p["in"] == "header"])
 
 
 def check_write(headers: Headers, takes: frozenset[bytes], instead: str) -> None:
@@ -276,8 +274,8 @@ def check_write(headers: Headers, takes: frozenset[bytes], instead: str) -> None
         if (name in _WRITE_MODIFIERS or name.startswith(OURS)) and name not in takes:
             if name in _INFORMATIONAL or (name == b"if-unmodified-since" and b"if-match" in names):
                 continue  # `If-Match` overrides `If-Unmodified-Since` (section 13.1.4).
-            words = instead or _WRITE_MODIFIERS.get(name, "")
-            raise BadRequest(f"this route does not accept {_shown(name)}{words and f': {words}'}")
+            rejection = f"this route does not accept {_shown(name)}"
+            raise UnknownOption(_shown(name), rejection, _WRITE_MODIFIERS.get(name) or instead)
         if name == b"content-encoding":
             check_not_compressed(headers)
 

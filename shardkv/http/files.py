@@ -23,7 +23,7 @@ from shardkv.http.conditions import (
     if_range_matches,
 )
 from shardkv.http.idempotency_key import IdempotencyHeader, parse_idempotency_key
-from shardkv.http.limits import JSON_BODY_BYTES_MAX, STREAMS_MAX
+from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.listing import bytes_field
 from shardkv.http.message import ClientGone
 from shardkv.http.message import Headers as RequestHeaders
@@ -132,6 +132,7 @@ class FileHandlers:
         """Handle `PUT /files/{key}`: store the body as a file."""
         key, seconds = key_of(request.rest), _seconds(request, "timeout")
         condition, name = condition_of(request.headers), parse_idempotency_key(request.headers)
+        _check_not_form(request.headers)
         clerk = self._clerk(request.by)
 
         async def allowed() -> Version:
@@ -178,8 +179,6 @@ class FileHandlers:
         key, seconds = key_of(request.rest), _seconds(request, "timeout")
         condition = condition_of(request.headers)
         clerk = self._clerk(request.by)
-        # The body is unused, but a malformed one must fail the request.
-        await request.body.read(JSON_BODY_BYTES_MAX)
         while True:
             there, version = await _current_state(clerk, key, seconds)
             # This takes precedence over preconditions (RFC 9110, section 13.2.1).
@@ -202,6 +201,17 @@ class FileHandlers:
             timeout=timeout_of(query),
         )
         return json_reply({"files": [_document(info) async for info in found]})
+
+
+def _check_not_form(headers: RequestHeaders) -> None:
+    """Reject a multipart form, whose options and boundaries would become part of the file."""
+    if headers.by_name.get(b"content-type", b"").lower().startswith(b"multipart/form-data"):
+        raise Problem(
+            415,
+            "unsupported-media-type",
+            "a multipart form is not supported; send the file itself as the body (curl -T FILE), "
+            f"and conditions as headers such as If-Match. To store the form, send it as {OCTETS}",
+        )
 
 
 async def _digest_of_body(pieces: AsyncIterator[bytes]) -> IdempotencyRecord:

@@ -27,7 +27,8 @@ from shardkv.http.limits import (
     TIMEOUT_SECONDS_MAX,
 )
 from shardkv.http.message import Headers
-from shardkv.http.problems import BadRequest, Problem, problem_of
+from shardkv.http.options import GUARDS, normalized
+from shardkv.http.problems import BadRequest, Problem, UnknownOption, problem_of
 from shardkv.http.replies import (
     APPENDED,
     BY_FORM,
@@ -63,6 +64,7 @@ from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.commands import IdempotencyKey, check_key
 from shardkv.types import Row
+from shardkv.util.text import quoted
 
 T = TypeVar("T")
 
@@ -72,6 +74,8 @@ SESSION: Final = b"shardkv-session"
 _FORM: Final = "application/x-www-form-urlencoded"
 _DEFAULT_TYPES: Final = (_FORM, "text/plain", "")
 """What `curl -d`, `fetch` and `curl -T` send when the user chooses no media type."""
+_GUARDS: Final = frozenset(map(normalized, GUARDS))
+_WRAPPER_FIELDS: Final = _GUARDS | {"value", "timeout", "consistency"}
 
 
 class VersionWaiter(Protocol):
@@ -179,8 +183,6 @@ class KeyHandlers:
         form = negotiate_media_type(request.headers, JSON, OCTETS)
         if form == JSON:
             key_text(key)
-        # The body is unused, but a malformed one must fail the request.
-        await request.body.read(JSON_BODY_BYTES_MAX)
         clerk = self._clerk(request.by)
         session = session_of(clerk, request.headers)
         if is_one and condition is ALWAYS and allows_hinted_write(ONE, name, session):
@@ -240,7 +242,6 @@ class KeyHandlers:
         if value is None:
             raise BadRequest("the query parameter value is missing")
         ttl = ttl_of(request.headers)
-        await request.body.read(JSON_BODY_BYTES_MAX)
         clerk = self._clerk(request.by)
         session = session_of(clerk, request.headers)
         with session_token_on_errors(session):
@@ -386,22 +387,43 @@ async def value_of(request: RequestContext) -> tuple[bytes, str]:
     body = await request.body.read(RAW_BODY_BYTES_MAX)
     if not kind and not body:
         raise _unsupported("the request has neither a body nor a Content-Type")
-    if _is_wrapped(body, kind):
+    fields = _wrapper_fields(body, kind)
+    for name in fields:
+        if normalized(name) in _GUARDS:
+            rejection = f"the body seems to contain the option {quoted(name)} as well as the value"
+            raise UnknownOption(name, f"{rejection} (to store all of it, send it as {OCTETS})")
+    if fields:
         raise _unsupported("the body may be the value itself, or a document that contains it")
     return body, OCTETS
 
 
-def _is_wrapped(body: bytes, kind: str) -> bool:
-    """Return whether the client probably meant only the body's `value` field to be stored."""
-    if kind == _FORM and body.startswith(b"value="):
-        return True
-    if b'"value"' not in body:
-        return False
+def _wrapper_fields(body: bytes, kind: str) -> list[str]:
+    """Return the fields of a form or JSON object that wraps the value, or [] for a plain value.
+
+    A wrapper consists of the value and options. A body that has no safety option, or has other
+    fields too, is the client's own data.
+    """
+    names = _json_names(body) if b'"value"' in body else []
+    if not names and kind == _FORM and b"=" in body:
+        parts = body.split(b"&", len(_WRAPPER_FIELDS))
+        # `curl -d hello -d ttl=60` sends the value without a name.
+        names = [
+            part.partition(b"=")[0].decode("latin-1") if b"=" in part else "value" for part in parts
+        ]
+        if body.startswith(b"value="):
+            return names
+    found = set(map(normalized, names))
+    is_guarded = found <= _WRAPPER_FIELDS and not _GUARDS.isdisjoint(found)
+    return names if "value" in names and (is_guarded or len(names) == 1) else []
+
+
+def _json_names(body: bytes) -> list[str]:
+    """Return the fields of a JSON object, or [] if the body is not one."""
     try:
         document = json.loads(body)
     except (ValueError, RecursionError):
-        return False
-    return type(document) is dict and "value" in document and document.keys() <= {"value", "ttl"}
+        return []
+    return list(document) if type(document) is dict else []
 
 
 def _unsupported(reason: str) -> Problem:

@@ -413,7 +413,7 @@ DELETE_RANGE: Final[Spec] = {
                 "application/x-ndjson": {"schema": {"type": "string"}},
             },
         },
-        **problems(406, 504),
+        **problems(406, 408, 413, 504),
     },
 }
 DELETE_MANY: Final[Spec] = {
@@ -835,7 +835,10 @@ LOGIN: Final[Spec] = {
     },
 }
 LOGOUT: Final[Spec] = {
-    "responses": {"204": {"description": "The session cookie is no longer valid."}, **problems()}
+    "responses": {
+        "204": {"description": "The session cookie is no longer valid."},
+        **problems(408, 413),
+    }
 }
 LIST_FILES: Final[Spec] = {
     "parameters": [

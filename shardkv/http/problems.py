@@ -140,6 +140,20 @@ class BadRequest(Problem):
         super().__init__(400, name, detail, operation=operation)
 
 
+class UnknownOption(BadRequest):
+    """A query parameter, JSON field or header that the route does not accept.
+
+    Args:
+        option: Its name, as the client sent it.
+        rejection: What was rejected.
+        hint: What to do, unless the route has a better hint (`WriteOptions.hint`).
+    """
+
+    def __init__(self, option: str, rejection: str, hint: str = "") -> None:
+        super().__init__(f"{rejection}; {hint}" if hint else rejection)
+        self.option, self.rejection, self.hint = option, rejection, hint
+
+
 def retry_after(seconds: float = RETRY_SECONDS) -> tuple[tuple[bytes, bytes], ...]:
     """Return a `Retry-After` header, rounded to whole seconds and at least 1."""
     return ((b"retry-after", b"%d" % max(1, round(seconds))),)

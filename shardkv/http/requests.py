@@ -30,7 +30,14 @@ from shardkv.http.limits import (
     URL_BYTES_MAX,
 )
 from shardkv.http.message import CLOSE, ClientGone, Headers, Request
-from shardkv.http.problems import ANY_SIZE, BadRequest, Problem, problem_of, retry_after
+from shardkv.http.problems import (
+    ANY_SIZE,
+    BadRequest,
+    Problem,
+    UnknownOption,
+    problem_of,
+    retry_after,
+)
 from shardkv.limits import INTEGER_MAX
 from shardkv.node.auth.principal import Principal
 from shardkv.protocol.commands import check_key
@@ -46,23 +53,11 @@ _BOM: Final = b"\xef\xbb\xbf"
 _TIMEOUT: Final = re.compile(r"[0-9]{1,5}(\.[0-9]{1,6})?", re.ASCII)
 _WHOLE: Final = re.compile(r"0|[1-9][0-9]{0,18}", re.ASCII)
 
+_AS_BYTES: Final = f"To store the body itself, send it as {OCTETS}"
 SETS_TTL: Final = (
     "to write a value with a TTL, send a header such as `Shardkv-Ttl: 60` (seconds); to change a "
     'TTL, PUT {"ttl": 60} to /ttl/KEY; /add, /batch and /txn take the JSON field "ttl"'
 )
-_SENT_ELSEWHERE: Final = {
-    **dict.fromkeys(("ttl", "ex", "expire", "expires"), SETS_TTL),
-    **dict.fromkeys(
-        ("if_version", "version", "cas"),
-        'to make a write to /kv/KEY conditional, send a header such as `If-Match: "3"`',
-    ),
-    **dict.fromkeys(
-        ("once", "request_id", "idempotency_key"),
-        "to make a write to /kv/KEY idempotent, send the header `Idempotency-Key: NAME`",
-    ),
-    "value": "send the value as the request body",
-}
-"""Hints for query parameters and JSON fields that this API accepts in another form."""
 
 
 class ReadOptions(NamedTuple):
@@ -124,9 +119,8 @@ def query_of(raw: bytes, *known: str) -> dict[str, bytes]:
         left, _, right = part.replace(b"+", b" ").partition(b"=")
         name = percent_decoded(left, "the query").decode("utf-8", "replace")
         if name not in known:
-            names = ", ".join(known) or "none"
-            hint = _SENT_ELSEWHERE.get(name, f"allowed parameters: {names}")
-            raise BadRequest(f"unknown query parameter {quoted(name)}; {hint}")
+            allowed = f"allowed parameters: {', '.join(known) or 'none'}"
+            raise UnknownOption(name, f"unknown query parameter {quoted(name)}", allowed)
         if name in found:
             raise BadRequest(f"duplicate query parameter {quoted(name)}")
         found[name] = percent_decoded(right, f"query parameter {name}")
@@ -323,12 +317,8 @@ def json_fields(
     """Convert each field with its function. Raise `BadRequest` if one is unknown or invalid."""
     for name in document:
         if name not in fields:
-            known = ", ".join(fields)
-            hint = f"allowed fields: {known}"
-            # This is the body of a single-key write.
-            if known == "value" and name in _SENT_ELSEWHERE:
-                hint = _SENT_ELSEWHERE[name]
-            raise BadRequest(f"unknown field {quoted(name)} in the JSON body; {hint}")
+            allowed = f"allowed fields: {', '.join(fields)}"
+            raise UnknownOption(name, f"unknown field {quoted(name)} in the JSON body", allowed)
     return {name: fields[name](value, name) for name, value in document.items()}
 
 
@@ -363,9 +353,10 @@ def put_value(body: bytes) -> bytes:
     """Return the value from a body such as `{"value": "hello"}`."""
     try:
         value: str = json_of(body, {"value": json_text}, "value")["value"]
+    except UnknownOption as error:
+        raise UnknownOption(error.option, error.rejection, f"{error.hint}. {_AS_BYTES}") from None
     except BadRequest as error:
-        hint = f"To store the body itself, send it as {OCTETS}"
-        raise BadRequest(f"{error.detail}. {hint}") from None
+        raise BadRequest(f"{error.detail}. {_AS_BYTES}") from None
     return value.encode()
 
 

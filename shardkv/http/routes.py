@@ -8,7 +8,6 @@ from typing import Any, Final
 from shardkv.access.rules import AccessRule
 from shardkv.http import openapi, usage
 from shardkv.http.actions import ActionHandlers
-from shardkv.http.conditions import accepted_headers
 from shardkv.http.deletes import DeleteHandlers
 from shardkv.http.files import FileHandlers
 from shardkv.http.key_watches import KeyWatches
@@ -16,6 +15,7 @@ from shardkv.http.keys import KeyHandlers
 from shardkv.http.listing import ListHandler
 from shardkv.http.login import PageLogins
 from shardkv.http.openapi import OpenApiHandlers
+from shardkv.http.options import WriteOptions
 from shardkv.http.page import Page
 from shardkv.http.replies import Reply, StreamingReply
 from shardkv.http.siblings import SiblingHandlers
@@ -43,13 +43,13 @@ class Route:
     spec: Mapping[str, Any] | None = None
     """The OpenAPI operation, or None to omit the route from the document."""
     instead: str = ""
-    """For a write, the hint that is shown when a request has an unsupported header."""
+    """For a write, the hint that is shown when a request has an unsupported safety option."""
 
     @cached_property
-    def takes(self) -> frozenset[bytes] | None:
-        """The headers that a write route accepts, or None for a read-only route."""
+    def options(self) -> WriteOptions | None:
+        """The options that a write route accepts, or None for a read-only route."""
         is_read = self.method == "GET" and self.kind != "put"  # `GET /set` is a write.
-        return None if is_read else accepted_headers(self.spec or {})
+        return None if is_read else WriteOptions(self.spec or {}, self.instead)
 
 
 _OPEN, _USER, _KEYS, _OPERATE = (

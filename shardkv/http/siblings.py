@@ -7,7 +7,6 @@ from typing import Final
 
 from shardkv.client.siblings import merge_seen, siblings
 from shardkv.http.keys import value_of
-from shardkv.http.limits import JSON_BODY_BYTES_MAX
 from shardkv.http.listing import bytes_field, row_document
 from shardkv.http.problems import BadRequest
 from shardkv.http.replies import Reply, json_reply
@@ -67,8 +66,6 @@ class SiblingHandlers:
     async def delete(self, request: RequestContext) -> Reply:
         """Handle `DELETE /copies/{key}?seen=`: delete the siblings and keep the key's value."""
         key, seen, timeout = _merge_of(request)
-        # The body is unused, but a malformed one must fail the request.
-        await request.body.read(JSON_BODY_BYTES_MAX)
         return _merged(*await merge_seen(self._clerk(request.by), key, None, seen, timeout))
 
 

@@ -73,8 +73,6 @@ class TtlHandlers:
     async def delete(self, request: RequestContext) -> Reply:
         """Remove the key's TTL."""
         key, timeout = _key_of(request)
-        # The body is unused, but a malformed one must fail the request.
-        await request.body.read(JSON_BODY_BYTES_MAX)
         if not await self._clerk(request.by).persist(key, timeout=timeout):
             raise Problem(404, "key-not-found", ABSENT)
         return _ttl_reply(None)

@@ -3,13 +3,9 @@
 import asyncio
 import json
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
 
-from shardkv.http.keys import KeyHandlers, RequestContext
-from shardkv.http.message import ClientGone, Headers
 from tests.support.http import JSON, OCTETS, HttpClient, World, with_world
 
 VALUE_MAX = 1024 * 1024
@@ -275,26 +271,6 @@ def test_a_bad_request_is_refused_with_its_status_and_nothing_is_done(tmp_path: 
             assert (await world.http.get("/kv/a")).status == 404, f"{case}: something was written"
 
     with_world(tmp_path, story)
-
-
-def test_a_write_whose_body_is_none_is_not_done() -> None:
-    """It is answered 400, by the connection; and these need nothing of the body."""
-
-    class Broken:
-        async def read(self, bytes_max: int) -> bytes:
-            raise ClientGone
-
-    def clerk() -> None:
-        raise AssertionError("it was asked")
-
-    store = cast(Any, SimpleNamespace(delete=clerk, put=clerk))
-    keys = KeyHandlers(lambda _: store, get_writes=True, wait_for_change=cast(Any, clerk))
-    for handler, query in ((keys.delete, b""), (keys.old_set, b"key=a&value=b")):
-        asked = RequestContext(
-            "POST", b"a", query, Headers(), cast(Any, Broken()), "127.0.0.1", cast(Any, None)
-        )
-        with pytest.raises(ClientGone):
-            asyncio.run(handler(asked))
 
 
 @pytest.mark.slow

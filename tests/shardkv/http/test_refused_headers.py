@@ -34,7 +34,7 @@ WRITES = {
     ("DELETE", "/kv/k"): (b"", CONDITIONS | {"idempotency-key"}),
     ("PUT", "/ttl/k"): (b'{"ttl":60}', set()),
     ("DELETE", "/ttl/k"): (b"", set()),
-    ("PUT", "/files/k"): (b"2", {"if-none-match", "if-unmodified-since", "idempotency-key"}),
+    ("PUT", "/files/k"): (b"2", {"if-none-match", "idempotency-key"}),
     ("DELETE", "/files/f"): (b"", {"if-none-match", "if-unmodified-since"}),
     ("POST", "/batch"): (
         b'{"operations":[{"op":"put","key":"k","value":"2"}]}',
