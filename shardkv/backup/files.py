@@ -18,6 +18,7 @@ import errno
 import fcntl
 import hashlib
 import os
+import re
 import stat
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -41,6 +42,7 @@ LOCK: Final = "LOCK"
 HEADER: Final = b"shardkv-rows 1\n"
 CHUNK_BYTES_MAX: Final = 4 * 1024 * 1024
 _LENGTH: Final = Struct(">I")
+_ROWS_FILE: Final = re.compile(r"group-[0-9]+\.rows", re.ASCII)
 
 
 def check_target(directory: Path) -> Path:
@@ -97,6 +99,7 @@ class BackupWriter:
         if self._aside.is_symlink():
             raise ConfigError(f"{quoted(str(self._aside))} is a symbolic link; remove it")
         self._aside.mkdir(mode=0o700, exist_ok=True)
+        self._leftovers()  # Check before locking, which creates a file there.
         self._lock = _locked(self._aside)
         self._files: dict[GroupId, IO[bytes]] = {}
         self._hashes: dict[GroupId, hashlib._Hash] = {}
@@ -157,7 +160,7 @@ class BackupWriter:
         )
         # An earlier cut may have included a group that has since left.
         for path in self._aside.iterdir():
-            if path.name not in {LOCK, *(group.name for group in groups)}:
+            if _ROWS_FILE.fullmatch(path.name) and all(path.name != one.name for one in groups):
                 path.unlink()
         with (self._aside / manifests.NAME).open("wb") as file:
             file.write(manifests.encode(manifest))
@@ -205,16 +208,30 @@ class BackupWriter:
         os.close(self._lock)
 
     def _clear(self) -> None:
-        """Remove the files of an earlier attempt, or raise if the directory has any other file."""
-        left = [path for path in self._aside.iterdir() if path.name != LOCK]
-        for path in left:
-            if path.name != manifests.NAME and not path.name.endswith(".rows"):
+        """Remove the files of an earlier attempt."""
+        for name in self._leftovers():
+            (self._aside / name).unlink()
+
+    def _leftovers(self) -> list[str]:
+        """Return the names of the files that an earlier attempt left, other than the lock.
+
+        Raises:
+            BackupFailed: The temporary directory contains anything else.
+        """
+        names = sorted(path.name for path in self._aside.iterdir())
+        # A writer removes the lock file only after it has renamed the directory.
+        if manifests.NAME in names and LOCK not in names:
+            raise BackupFailed(
+                f"{quoted(str(self._aside))} is a complete backup, but this backup needs that "
+                "name for its temporary directory; rename it"
+            )
+        for name in names:
+            if name not in (LOCK, manifests.NAME) and not _ROWS_FILE.fullmatch(name):
                 raise BackupFailed(
-                    f"{quoted(str(path))} is not part of a backup; remove "
+                    f"{quoted(str(self._aside / name))} is not part of a backup; remove "
                     f"{quoted(self._aside.name)}"
                 )
-        for path in left:
-            path.unlink()
+        return [name for name in names if name != LOCK]
 
 
 def _locked(aside: Path) -> int:

@@ -12,6 +12,9 @@ intact, names this cluster, and records the directory's present name (`Manifest.
 backups, renamed backups and those of other clusters therefore never qualify. Symbolic links are not
 followed, and a backup that contains any file that its manifest does not list is left alone.
 
+**Only intact backups count.** Every file is compared with its size and hash in the manifest, so a
+damaged backup never takes the place of a good one. It is reported, and is not deleted either.
+
 A backup is renamed before its files are deleted, so a crash never leaves an incomplete directory
 under a backup's name. The manifest is deleted last, so the next run can identify the remains.
 """
@@ -32,6 +35,8 @@ from shardkv.util.text import quoted
 
 STAGING: Final = "shardkv-next" + files.PARTIAL
 DELETING: Final = ".deleting"
+LISTED_MAX: Final = 10
+"""The maximum number of backups that an error message names."""
 _NAME: Final = re.compile(rf"shardkv-\d{{8}}T\d{{6}}Z({re.escape(DELETING)})?", re.ASCII)
 
 
@@ -43,7 +48,7 @@ class Pruned(NamedTuple):
     skipped: list[str]
     """A sentence for each directory that is named like a backup but is damaged or was modified."""
     failed: list[str]
-    """A sentence for each backup that could not be deleted."""
+    """A sentence for each backup that could not be read or deleted."""
 
 
 def backup_name(now: float) -> str:
@@ -72,31 +77,57 @@ def start_backup(parent: Path, now: float) -> files.BackupWriter:
     return files.BackupWriter(parent / backup_name(now), staging=STAGING)
 
 
-def prune(newest: Path, keep: int) -> Pruned:
-    """Delete the oldest backups beside `newest` until `keep` remain, including `newest`.
+def check_single_backup(directory: Path) -> None:
+    """Raise `BackupDamaged`, naming the backups, if `directory` is one that `--keep` writes to.
 
-    `newest` is always kept, even if a wrong clock gave it the oldest name.
+    The caller must choose, because the names may come from a wrong clock or from several clusters.
+    """
+    if not directory.is_dir() or (directory / manifests.NAME).exists():
+        return
+    found = [path for path in _newest_first(directory) if path.suffix != DELETING]
+    if found:
+        names = ", ".join(path.name for path in found[:LISTED_MAX])
+        more = f" and {len(found) - LISTED_MAX} more" if len(found) > LISTED_MAX else ""
+        raise BackupDamaged(
+            f"{quoted(str(directory))} is a directory of backups; specify one of those inside it "
+            f"(newest first): {names}{more}"
+        )
+
+
+def prune(newest: Path, keep: int) -> Pruned:
+    """Delete the oldest backups beside `newest` until `keep` intact ones remain, including it.
+
+    `newest` is always kept. A backup with a later name was made before it, so a clock was wrong and
+    its age is unknown. Such backups get only the places that the others leave free.
 
     Raises:
-        BackupDamaged: `newest` is not a complete backup. Nothing was deleted.
+        BackupDamaged: `newest` is not an intact backup. Nothing was deleted.
     """
-    cluster = files.read_manifest(newest).cluster
     outcome, kept = Pruned([], [], []), 1
-    for path in sorted(newest.parent.iterdir(), reverse=True):
-        if path == newest or not _NAME.fullmatch(path.name) or path.is_symlink():
+    try:
+        own = files.read_manifest(newest)
+        _check_contents(newest, own)
+        found = _newest_first(newest.parent)
+    except OSError as error:
+        outcome.failed.append(f"failed to prune {quoted(str(newest.parent))}: {error.strerror}")
+        return outcome
+    for path in sorted(found, key=lambda path: path.name > newest.name):
+        if path == newest:
             continue
         is_deleting = path.name.endswith(DELETING)
         try:
-            if is_deleting and not any(path.iterdir()):
+            if is_deleting and path.is_dir() and not any(path.iterdir()):
                 path.rmdir()
                 continue
             manifest = files.read_manifest(path)
-            if (manifest.cluster, manifest.rotated_as) != (cluster, path.stem):
+            if (manifest.cluster, manifest.rotated_as) != (own.cluster, path.stem):
                 continue
-            _check_files(path, manifest, may_lack=is_deleting)
-            if not is_deleting and kept < keep:
-                kept += 1
-                continue
+            _check_no_other_files(path, manifest)
+            if not is_deleting:
+                _check_contents(path, manifest)
+                if kept < keep:
+                    kept += 1
+                    continue
             _delete(path, manifest)
             outcome.removed.append(path.stem)
         except BackupDamaged as error:
@@ -106,14 +137,24 @@ def prune(newest: Path, keep: int) -> Pruned:
     return outcome
 
 
-def _check_files(path: Path, manifest: Manifest, *, may_lack: bool) -> None:
-    """Raise `BackupDamaged` unless a backup has exactly the files that its manifest lists."""
-    listed = {group.name for group in manifest.groups}
-    found = {file.name for file in path.iterdir()} - {manifests.NAME, files.LOCK}
-    if extra := sorted(found - listed):
+def _newest_first(parent: Path) -> list[Path]:
+    """Return the entries that are named like backups, in descending order of their names."""
+    named = (path for path in parent.iterdir() if _NAME.fullmatch(path.name))
+    return sorted((path for path in named if not path.is_symlink()), reverse=True)
+
+
+def _check_no_other_files(path: Path, manifest: Manifest) -> None:
+    """Raise `BackupDamaged` if a backup has a file that its manifest does not list."""
+    listed = {manifests.NAME, files.LOCK, *(group.name for group in manifest.groups)}
+    if extra := sorted({file.name for file in path.iterdir()} - listed):
         raise BackupDamaged(f"it contains {quoted(extra[0])}, which is not part of the backup")
-    if not may_lack and (missing := sorted(listed - found)):
-        raise BackupDamaged(f"{missing[0]} is missing")
+
+
+def _check_contents(path: Path, manifest: Manifest) -> None:
+    """Raise `BackupDamaged` unless every file has the size and hash that the manifest records."""
+    for group in manifest.groups:
+        for _ in files.chunks(path, group):
+            pass
 
 
 def _delete(path: Path, manifest: Manifest) -> None:

@@ -18,7 +18,6 @@ from shardkv.backup.completion import report_completion
 from shardkv.backup.create import CALL_SECONDS, BackupCreator
 from shardkv.backup.manifest import Manifest
 from shardkv.cli.connection import ClusterConnection, controller
-from shardkv.cli.failures import refused
 from shardkv.cli.hinted_writes import not_backed_up, prefixes_of
 from shardkv.cli.options import single_option
 from shardkv.cli.request import (
@@ -90,7 +89,9 @@ def backup(
     acknowledged before it started, except undelivered hinted writes, which the command reports.
 
     With --keep, DIR holds a series of backups. Old ones are deleted only after the new one is
-    complete, and only if --keep created them for the same cluster.
+    complete, and only if --keep created them for the same cluster. Only intact backups count. If
+    an old backup cannot be deleted, the command warns but exits with status 0, so that a scheduler
+    does not repeat it. The run is then not recorded for monitoring, so the backup alerts fire.
 
     With `verify`, check the integrity of an existing backup and summarize its contents. This does
     not need a cluster.
@@ -109,6 +110,7 @@ def backup(
     if verifying:
         if keep is not None:
             raise click.UsageError("--keep cannot be combined with `verify`")
+        retention.check_single_backup(directory)
         _print(request, directory, files.verify(directory, _tell)[0])
         return
     if keep is None:
@@ -116,22 +118,17 @@ def backup(
     else:
         writer = retention.start_backup(directory.absolute(), time.time())
     try:
-        manifest = run(_take(request, writer, rate, wait))
+        manifest, pruned = run(_take(request, writer, rate, wait, keep))
     except BaseException:
         writer.abandon()
         raise
-    if keep is None:
-        _print(request, directory, manifest)
-        return
-    pruned = retention.prune(writer.directory, keep)
-    for line in pruned.skipped:
-        _tell(line)
-    _print(request, directory / writer.directory.name, manifest, pruned.removed)
-    if pruned.failed:
-        raise refused(f"the backup is complete, but {'; '.join(pruned.failed)}")
+    place = directory if keep is None else directory / writer.directory.name
+    _print(request, place, manifest, pruned)
 
 
-async def _take(request: Request, writer: files.BackupWriter, rate: int, wait: float) -> Manifest:
+async def _take(
+    request: Request, writer: files.BackupWriter, rate: int, wait: float, keep: int | None
+) -> tuple[Manifest, retention.Pruned | None]:
     os.nice(NICENESS)
     async with controller(request, "backup") as (client, reached):
         reached.needs_backup_permission()
@@ -146,10 +143,24 @@ async def _take(request: Request, writer: files.BackupWriter, rate: int, wait: f
             manifest = writer.finish(cut, cluster=reached.cluster, made=made, settings=settings)
         finally:
             await cancel_and_wait(watch)
+        # The backup is complete, so later problems are only warnings. A scheduler would retry a
+        # failure, and each retry would replace one more old backup with a copy of the present.
+        pruned = None if keep is None else await _prune(writer.directory, keep)
         nodes = dict.fromkeys((*(one.to for one in cut.sources.values()), *reached.addresses))
-        if why := await report_completion(reached.transport, nodes):
+        if pruned is not None and pruned.failed:
+            why = "pruning failed; fix that, or the backup alerts will fire"
+        else:
+            why = await report_completion(reached.transport, nodes)
+        if why:
             _tell(f"the backup is complete, but its time was not recorded for monitoring: {why}")
-        return manifest
+        return manifest, pruned
+
+
+async def _prune(newest: Path, keep: int) -> retention.Pruned:
+    pruned = await asyncio.to_thread(retention.prune, newest, keep)
+    for line in (*pruned.skipped, *pruned.failed):
+        _tell(line)
+    return pruned
 
 
 async def _settings_of(reached: ClusterConnection) -> Carried | None:
@@ -200,7 +211,7 @@ def _tell(line: str) -> None:
 
 
 def _print(
-    request: Request, directory: Path, manifest: Manifest, pruned: list[str] | None = None
+    request: Request, directory: Path, manifest: Manifest, pruned: retention.Pruned | None = None
 ) -> None:
     total = sum(group.bytes for group in manifest.groups)
     keys = sum(group.keys for group in manifest.groups)
@@ -219,7 +230,8 @@ def _print(
                     {"gid": g.gid, "index": g.index, "keys": g.keys, "bytes": g.bytes}
                     for g in manifest.groups
                 ],
-                **({} if pruned is None else {"pruned": pruned}),
+                **({} if pruned is None else {"pruned": pruned.removed}),
+                **({"prune_errors": pruned.failed} if pruned and pruned.failed else {}),
             }
         )
         return
@@ -233,7 +245,8 @@ def _print(
             f"{name}: entry {group.index}, {group.keys} keys, {group.sessions} sessions, "
             f"{group.bytes} bytes"
         )
-    lines += [f"pruned {name}" for name in pruned or ()]
+    if pruned is not None:
+        lines += [f"pruned {name}" for name in pruned.removed]
     sys.stdout.write("\n".join(lines) + "\n")
 
 
@@ -297,6 +310,7 @@ def restore(
     """
     from shardkv.backup.restore import RestoreOptions, restore_to
 
+    retention.check_single_backup(directory)
     restored = restore_to(
         directory,
         data.absolute(),

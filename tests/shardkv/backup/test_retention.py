@@ -9,9 +9,11 @@ import pytest
 
 from raft.errors import DataInUse
 from raft.types import GroupId
+from shardkv.backup.create import BackupFailed
 from shardkv.backup.files import BackupWriter
 from shardkv.backup.retention import DELETING, STAGING, backup_name, prune, start_backup
 from shardkv.backup.rows import BackupDamaged
+from shardkv.cli.main import run
 from shardkv.settings.table import ConfigError
 
 GID = GroupId(0)
@@ -81,6 +83,63 @@ def test_an_incomplete_backup_does_not_displace_a_complete_one(tmp_path: Path) -
     with pytest.raises(BackupDamaged):
         prune(tmp_path / backup_name(3 * DAY), 1)
     assert good.exists()
+
+
+@pytest.mark.parametrize("damage", [slice(0), slice(-1), slice(None, None, -1)])
+def test_a_damaged_backup_neither_counts_nor_is_deleted(tmp_path: Path, damage: slice) -> None:
+    old, good, damaged, new = (on_day(tmp_path, day) for day in range(4))
+    rows = damaged / "group-0.rows"
+    rows.write_bytes(rows.read_bytes()[damage])
+
+    pruned = prune(new, 2)
+
+    assert (pruned.removed, len(pruned.skipped)) == ([old.name], 1)
+    assert sorted(tmp_path.iterdir()) == [good, damaged, new]
+
+
+def test_nothing_is_pruned_for_a_new_backup_that_is_damaged(tmp_path: Path) -> None:
+    old, new = on_day(tmp_path, 0), on_day(tmp_path, 1)
+    rows = new / "group-0.rows"
+    rows.write_bytes(rows.read_bytes().replace(b"\x04rows", b"\x04ROWS"))
+
+    with pytest.raises(BackupDamaged, match="hash does not match"):
+        prune(new, 1)
+    assert old.exists()
+
+
+def test_future_dated_backups_get_only_the_places_that_are_left(tmp_path: Path) -> None:
+    future, later, first, second, new = (on_day(tmp_path, day) for day in (900, 901, 0, 1, 2))
+
+    assert prune(new, 4).removed == [future.name]
+    assert prune(new, 3).removed == [later.name]
+    assert sorted(tmp_path.iterdir()) == [first, second, new]
+
+
+def test_a_backup_never_clears_files_that_are_not_its_leftovers(tmp_path: Path) -> None:
+    finish(BackupWriter(tmp_path / "complete.partial"))
+    (tmp_path / "foreign.partial").mkdir()
+    (tmp_path / "foreign.partial" / "customers.rows").touch()
+    before = sorted(tmp_path.rglob("*"))
+
+    for name in ("complete", "foreign"):
+        with pytest.raises(BackupFailed):
+            BackupWriter(tmp_path / name)
+
+    assert sorted(tmp_path.rglob("*")) == before
+
+
+@pytest.mark.parametrize("words", [("restore", "--data", "new"), ("backup", "verify")])
+def test_a_directory_of_backups_is_answered_with_their_names(
+    tmp_path: Path,
+    words: tuple[str, ...],
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    old, new = (on_day(tmp_path / "backups", day) for day in range(2))
+
+    assert run([*words, "backups"]) == 1
+    assert f"(newest first): {new.name}, {old.name}" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("deleted", [(), ("group-0.rows",), ("group-0.rows", "manifest")])

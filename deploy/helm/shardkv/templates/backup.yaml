@@ -21,6 +21,7 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
+      # A run whose backup is complete succeeds even if pruning fails; the backup alerts report that.
       backoffLimit: 3
       # Without a deadline, a job that is stuck would block all later ones.
       activeDeadlineSeconds: {{ default 21600 $backup.timeoutSeconds | int }}
