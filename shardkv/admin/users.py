@@ -13,9 +13,13 @@ enabled on an open cluster, because a node that misses the change would stay ope
 
 **The first expiring token or backup permission also requires every node**, because it changes the
 table's format (`access/table.py`), and a node that cannot read the table rejects all clients.
+
+**No change may take away the last operator's last usable credential.** `check_table` cannot ensure
+that, because it knows neither the time nor whether the nodes request certificates.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final, NamedTuple, TypeAlias
 
@@ -55,6 +59,8 @@ NODES_SECONDS: Final = 5.0
 """How long a change waits for all nodes to respond beforehand, and to receive it afterward."""
 LOOK_SECONDS: Final = 0.05
 RACES_MAX: Final = 100
+CLOCK_SKEW_SECONDS: Final = 300
+"""A token that expires this soon is not relied on: the nodes' clocks may be ahead of ours."""
 
 Edit: TypeAlias = Callable[[UserTable], UserTable]
 """A table edit. It may be called more than once, and raises `InvalidArgument` if not applicable."""
@@ -141,11 +147,40 @@ def with_token(table: UserTable, token: Credential, expires: int = 0) -> UserTab
     return _with_secrets(table, user, (*user.secrets, new))
 
 
-def without_old_tokens(table: UserTable, name: str, *, keep: int = 1) -> UserTable:
-    """Return the table with all but the `keep` newest tokens of a user removed."""
+def without_tokens(table: UserTable, name: str) -> UserTable:
+    """Return the table with all tokens of a user removed."""
     user = require_user(table, name)
-    old = user.tokens[: max(0, len(user.tokens) - keep)]
-    return _with_secrets(table, user, [secret for secret in user.secrets if secret not in old])
+    return _with_secrets(table, user, [one for one in user.secrets if one not in user.tokens])
+
+
+def without_old_tokens(table: UserTable, name: str, *, now: float = 0) -> UserTable:
+    """Return the table with all tokens of a user removed, except the newest valid one.
+
+    If all have expired, the one that expired last stays, because `now` may be wrong.
+
+    Args:
+        now: The time in seconds since the epoch. By default, no token counts as expired.
+
+    Raises:
+        InvalidArgument: The newest valid token is about to expire, and an older one outlasts it.
+    """
+    user = require_user(table, name)
+    if not user.tokens:
+        return table
+    longest = max(reversed(user.tokens), key=_valid_until)
+    kept = next((one for one in reversed(user.tokens) if not one.is_expired(now)), longest)
+    if _valid_until(kept) < min(_valid_until(longest), now + CLOCK_SKEW_SECONDS):
+        raise InvalidArgument(
+            f"nothing was changed: the newest token of {name} expires within "
+            f"{CLOCK_SKEW_SECONDS // 60} minutes, which would leave {name} without one. Retry "
+            "after it has expired, or replace all tokens with --to FILE --drop-old"
+        )
+    left = [one for one in user.secrets if one == kept or one not in user.tokens]
+    return _with_secrets(table, user, left)
+
+
+def _valid_until(secret: StoredSecret) -> float:
+    return secret.expires or math.inf
 
 
 def with_password(table: UserTable, name: str, password: str | None) -> UserTable:
@@ -177,6 +212,18 @@ def _with_secrets(table: UserTable, user: User, held: Iterable[StoredSecret]) ->
             "--drop-old` first"
         )
     return table.with_user(user)
+
+
+def operable_until(table: UserTable, *, by_certificate: bool) -> float:
+    """Return the time at which the last credential of an operator expires, or 0 if there is none.
+
+    Args:
+        by_certificate: Whether a client can authenticate with a certificate.
+    """
+    operators = [user for user in table.users if user.operates]
+    if table.anybody.operates or (by_certificate and any(one.certificates for one in operators)):
+        return math.inf
+    return max((_valid_until(secret) for one in operators for secret in one.secrets), default=0)
 
 
 # Node compatibility checks
@@ -261,12 +308,19 @@ class UserAdmin:
 
     Args:
         draw: Returns the given number of random bytes.
+        wall_clock: Returns the time in seconds since the epoch. By default, no token counts as
+            expired.
     """
 
     def __init__(
-        self, transport: Transport, controller: ControllerClient, draw: Callable[[int], bytes]
+        self,
+        transport: Transport,
+        controller: ControllerClient,
+        draw: Callable[[int], bytes],
+        wall_clock: Callable[[], float] = lambda: 0,
     ) -> None:
         self._transport, self._controller, self._draw = transport, controller, draw
+        self._wall_clock = wall_clock
 
     async def users(self) -> UserIndex:
         """Return the newest table, using a linearizable read."""
@@ -363,7 +417,31 @@ class UserAdmin:
             check_nodes(answers, table)
         if table.format > before.table.format:
             await self._check_format_2(nodes)
+        await self._check_operator_remains(before.table, table, nodes)
         return table
+
+    async def _check_operator_remains(
+        self, before: UserTable, after: UserTable, nodes: Mapping[str, str]
+    ) -> None:
+        """Raise `InvalidArgument` if a change would lock out all operators, now or very soon.
+
+        If they are locked out already, any change that does not make it worse is allowed.
+        """
+        needed = self._wall_clock() + CLOCK_SKEW_SECONDS
+        if operable_until(after, by_certificate=False) >= needed:
+            return
+        answers = await ask_all(self._transport, list(nodes.values()), access.VERSION, AccessStatus)
+        asks = any(
+            isinstance(one, AccessStatus) and one.asks_certificates for one in answers.values()
+        )
+        was, will_be = (operable_until(one, by_certificate=asks) for one in (before, after))
+        if will_be < min(was, needed):
+            raise InvalidArgument(
+                "this change would leave no operator who can log in: the remaining credentials "
+                f"are tokens that have expired or will within {CLOCK_SKEW_SECONDS // 60} minutes, "
+                "or certificates that the nodes do not request; first run `shardkv user add NAME "
+                "--operate --password`"
+            )
 
     async def _nodes(self) -> dict[str, str]:
         """Return the client address of each registered node, by name."""

@@ -1,17 +1,16 @@
 """`shardkv user tokens`: list tokens with their expiry and last-use times."""
 
-import secrets
 import sys
 import time
 
 import click
 
 from shardkv.access.table import StoredSecret, UserIndex
-from shardkv.admin.users import LastUsed, UserAdmin, require_user
+from shardkv.admin.users import LastUsed, require_user
 from shardkv.cli.connection import controller
 from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.request import Request, print_json, run
-from shardkv.cli.users import SENDER, operator_options, print_table, utc_text
+from shardkv.cli.users import SENDER, operator_options, print_table, user_admin, utc_text
 
 
 @click.command(
@@ -34,7 +33,7 @@ def tokens(request: Request, name: str | None) -> None:
 
     async def work() -> tuple[UserIndex, LastUsed]:
         async with controller(request, SENDER) as (client, reached):
-            admin = UserAdmin(reached.transport, client, secrets.token_bytes)
+            admin = user_admin(client, reached)
             return await admin.users(), await admin.last_used()
 
     known, used = run(work())

@@ -11,7 +11,7 @@ import secrets
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import wraps
 from pathlib import Path
@@ -21,6 +21,7 @@ from urllib.parse import unquote
 import click
 
 from labrpc.errors import RpcError
+from shardctrler.client import ControllerClient
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import ShardCtrlerError
 from shardkv.access import tokens
@@ -28,7 +29,7 @@ from shardkv.access.table import ALL, ANYBODY, SecretKind, User, UserIndex, User
 from shardkv.access.tokens import Credential
 from shardkv.admin import users as edits
 from shardkv.admin.users import Edit, UserAdmin, UserChangeResult, UserPermissions
-from shardkv.cli.connection import controller
+from shardkv.cli.connection import ClusterConnection, controller
 from shardkv.cli.failures import Exit, Failure, refused, usage_error
 from shardkv.cli.login import (
     PasswordCommand,
@@ -50,6 +51,7 @@ from shardkv.cli.request import (
     run,
 )
 from shardkv.client.credentials import read_file
+from shardkv.datadir.cluster_file import sync_directory
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.access import GATEWAY_ITSELF, ConnectedClient, ConnectedClients
 from shardkv.settings.secret_files import invisible_part
@@ -349,7 +351,7 @@ Examples:
     metavar="FILE",
     help="Generate a token and write it to this new file.",
 )
-@click.option("--drop-old", is_flag=True, help="Revoke all tokens except the newest.")
+@click.option("--drop-old", is_flag=True, help="Revoke all tokens except the newest valid one.")
 @expires_option
 @operator_options
 def token(
@@ -365,9 +367,10 @@ def token(
     new, expires = _new_token(name), _expiry(lifetime)
 
     def edit(table: UserTable) -> UserTable:
-        if drop_old:
-            table = edits.without_old_tokens(table, name, keep=int(file is None))
-        return edits.with_token(table, new, expires) if file is not None else table
+        if file is None:
+            return edits.without_old_tokens(table, name, now=time.time())
+        table = edits.without_tokens(table, name) if drop_old else table
+        return edits.with_token(table, new, expires)
 
     with _token_file(file, new) as write_token:
         write_token()
@@ -416,7 +419,7 @@ def list_(request: Request) -> None:
 
     async def work() -> UserIndex:
         async with controller(request, SENDER) as (client, reached):
-            return await UserAdmin(reached.transport, client, secrets.token_bytes).users()
+            return await user_admin(client, reached).users()
 
     known = run(work())
     if request.as_json:
@@ -454,7 +457,7 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
 
     async def look() -> tuple[UserTable, list[tuple[str, ConnectedClient]]]:
         async with controller(request, SENDER) as (client, reached):
-            admin = UserAdmin(reached.transport, client, secrets.token_bytes)
+            admin = user_admin(client, reached)
             return (await admin.dry_run(closed)).table, _programs(await admin.connected())
 
     seen, programs = run(look())
@@ -521,7 +524,7 @@ def who(request: Request) -> None:
 
     async def work() -> dict[str, ConnectedClients | RpcError]:
         async with controller(request, SENDER) as (client, reached):
-            admin = UserAdmin(reached.transport, client, secrets.token_bytes)
+            admin = user_admin(client, reached)
             await admin.users()  # Rejects non-operators with the usual error.
             return await admin.connected()
 
@@ -619,12 +622,16 @@ class _AppliedChange(NamedTuple):
     """Whether the caller was unauthenticated."""
 
 
+def user_admin(client: ControllerClient, reached: ClusterConnection) -> UserAdmin:
+    return UserAdmin(reached.transport, client, secrets.token_bytes, time.time)
+
+
 def _dry_run(request: Request, edit: Edit) -> None:
     """Dry-run an edit, so that it fails before the user is prompted for a password."""
 
     async def work() -> None:
         async with controller(request, SENDER) as (client, reached):
-            await UserAdmin(reached.transport, client, secrets.token_bytes).dry_run(edit)
+            await user_admin(client, reached).dry_run(edit)
 
     run(work())
 
@@ -632,7 +639,7 @@ def _dry_run(request: Request, edit: Edit) -> None:
 def _change(request: Request, edit: Edit) -> _AppliedChange:
     async def work() -> _AppliedChange:
         async with controller(request, SENDER) as (client, reached):
-            changed = await UserAdmin(reached.transport, client, secrets.token_bytes).change(edit)
+            changed = await user_admin(client, reached).change(edit)
             is_anybody = reached.who is not None and reached.who.name == ANYBODY
             return _AppliedChange(changed, reached.cluster, is_anybody)
 
@@ -659,7 +666,13 @@ def _report(
         lines.append(
             "unauthenticated clients still have full access until you run `shardkv access on`"
         )
+    if name != ANYBODY and not _has_valid_credential(one):
+        _warn(f"{name} has no valid credential; run `shardkv user token {name} --to FILE`")
     _finish(request, done, _facts(one), lines)
+
+
+def _has_valid_credential(one: User) -> bool:
+    return bool(one.certificates) or not all(held.is_expired(time.time()) for held in one.secrets)
 
 
 def _finish(
@@ -759,6 +772,8 @@ def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], N
                 stream.write(token.token + "\n")
                 stream.flush()
                 os.fsync(stream.fileno())
+            with suppress(PermissionError):  # A write-only directory cannot be opened to sync it.
+                sync_directory(file.absolute().parent)
 
     try:
         yield write

@@ -160,6 +160,31 @@ def test_a_backup_user_rotates_backups_and_the_nodes_report_the_time(cluster: Cl
     wait_for(lambda: {reported(node) for node in (1, 2, 3)} == {recorded}, "the same time")
 
 
+def test_a_backup_that_fails_to_prune_succeeds_but_is_not_recorded(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    command = ("backup", str(tmp_path), "--keep", "1", "--json")
+    old = Path(json.loads(as_ops(cluster, *command).out)["backup"])
+    (old.with_suffix(".deleting") / "obstacle").mkdir(parents=True)  # This also stops root.
+
+    ended = as_ops(cluster, *command)
+
+    (error,) = json.loads(ended.out)["prune_errors"]
+    assert f"failed to prune {old.name}" in error and error in ended.err
+    assert "its time was not recorded" in ended.err
+
+
+def test_dropping_old_tokens_keeps_the_valid_one(cluster: Cluster, tmp_path: Path) -> None:
+    permanent = add_user(cluster, "shop")
+    as_ops(cluster, "user", "token", "shop", "--to", str(tmp_path / "job"), "--expires", "1ms")
+    wait_for(lambda: b"(expired)" in as_ops(cluster, "user", "tokens", "shop").out, "the expiry")
+
+    as_ops(cluster, "user", "token", "shop", "--drop-old")
+
+    assert token_row(cluster, "shop")["expires"] is None
+    assert cluster.cli("whoami", "--token-file", str(permanent)).status == 0
+
+
 def test_the_command_of_the_systemd_unit_rotates_backups(cluster: Cluster, tmp_path: Path) -> None:
     unit = (ROOT / "deploy/systemd/shardkv-backup.service").read_text()
     service = dict(re.findall(r"^(\w+)=(.*)$", unit, re.MULTILINE))
