@@ -23,12 +23,13 @@ from shardkv import limits
 from shardkv.admin.bootstrap import GroupSpec, count_disjoint_groups, place_groups
 from shardkv.datadir import cluster_file, node_directory, node_secret
 from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
+from shardkv.datadir.membership import known_membership
 from shardkv.settings import sources, values
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import quoted
 
 BOOTSTRAP_FILE: Final = "founding.yaml"
-BOOTSTRAPPED_FILE: Final = "founded"
+BOOTSTRAPPED_FILE: Final = cluster_file.BOOTSTRAPPED
 LOCK: Final = "up.lock"
 NODES_DEFAULT, REPLICAS_DEFAULT = 3, 3
 SHARDS_DEFAULT: Final = limits.SHARDS_DEFAULT
@@ -169,7 +170,10 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
         found = cluster_file.read(existing)
         check_options_match(plan, found)
         check_hinted_handoff(plan, found)
-        for name in found.nodes:
+        # A forgotten node may have been deleted, and its ports may belong to its replacement.
+        forgotten = known_membership(plan.data, found).forgotten
+        members = [name for name in found.nodes if name not in forgotten]
+        for name in members:
             if not node_directory.exists(plan.data / name):
                 raise DataUnusable(
                     f"{plan.data / name}: the data of node {name} is missing, and a node "
@@ -179,8 +183,8 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
                 )
             check_owner(plan.data / name, name, found.cluster)
         here = with_actual_addresses(with_actual_directories(found, plan.data))
-        check_ports(here)
-        ensure_node_secret(plan.data / name for name in found.nodes)
+        check_ports(replace(here, nodes={name: here.nodes[name] for name in members}))
+        ensure_node_secret(plan.data / name for name in members)
         if here != found:  # The cluster has been moved, copied or reconfigured.
             here.write(plan.data)
         return here

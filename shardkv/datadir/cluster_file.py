@@ -26,6 +26,8 @@ GROWING: Final = "growing"
 
 `up` first adds the missing replicas.
 """
+BOOTSTRAPPED: Final = "founded"
+"""A marker file next to the cluster file once `up` has finished the bootstrap."""
 RESTORED: Final = "restored"
 """An empty file in each node directory that `shardkv restore` created."""
 FORMAT: Final = 1

@@ -60,6 +60,7 @@ LOCK_TRIES: Final = 3
 LOCK_PAUSE_SECONDS: Final = 0.005
 """Delay between lock attempts. `running_pid` holds the lock briefly to check for a running node."""
 ENDPOINTS_FILE: Final = "endpoints"
+NODES_FILE: Final = "nodes"
 RESTARTS_FILE: Final = "restarts"
 RESTARTS_SECONDS: Final = 3600.0
 """The restart counter is reset if the previous start was at least this long ago."""

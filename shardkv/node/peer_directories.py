@@ -6,14 +6,11 @@ them.
 """
 
 from pathlib import Path
-from typing import Final
 
 from shardkv.datadir import cluster_file
+from shardkv.datadir.node_directory import NODES_FILE as NODES_FILE
 from shardkv.protocol.data_directories import NodeLocation, NodeLocations
 from shardkv.settings.table import ConfigError
-
-NODES_FILE: Final = "nodes"
-"""The file in a node's directory that caches the controller's last list of nodes."""
 
 
 def locations_in_cluster_file(file: cluster_file.ClusterFile) -> NodeLocations:

@@ -7,7 +7,9 @@ running it again after a crash finishes the job:
    the node directories, and rename the file to `cluster.yaml`. From then on, the directories must
    exist.
 2. Start a process for each node that is not already running. A node started manually with `shardkv
-   node` is not managed, and is restarted only if it exits before the cluster is ready.
+   node` is not managed, and is restarted only if it exits before the cluster is ready. A node
+   that appears to have been forgotten would register again, so it is started only if the controller
+   turns out to list it.
 3. Bootstrap the controller and the groups, and add their members (`admin/bootstrap.py`).
 4. Enable authentication if `admin_password_file` is set, join the initial groups in one
    configuration, and record that in the file `founded`. From then on, the controller's
@@ -16,7 +18,8 @@ running it again after a crash finishes the job:
    replaced.
 
 Each node inherits the read end of a pipe whose write end only this process holds. When this process
-exits, even by `kill -9`, the nodes see end-of-file and stop.
+exits, even by `kill -9`, the nodes see end-of-file and stop. The next `up` waits for that
+(`child_lock.py`).
 """
 
 import asyncio
@@ -29,7 +32,7 @@ import signal
 import subprocess
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -42,6 +45,7 @@ from raft.errors import DataInUse
 from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
+from shardctrler.types import CONTROLLER, View
 from shardkv.admin.auth_setup import admin_password, enable_initial_auth
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.cluster_init import (
@@ -49,6 +53,7 @@ from shardkv.admin.cluster_init import (
     BOOTSTRAPPED_FILE,
     ClusterOptions,
     DirectoryLock,
+    check_owner,
     check_vacant,
     group_specs,
     prepare,
@@ -60,9 +65,12 @@ from shardkv.backup.replication import complete_restore
 from shardkv.client.credentials import without_logins
 from shardkv.datadir import access_file, cluster_file, location_check, node_directory, node_secret
 from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
+from shardkv.datadir.membership import known_membership
 from shardkv.errors import ShardKVError, Unavailable
+from shardkv.process import child_lock
+from shardkv.protocol.admin import Seen, leader_of
 from shardkv.settings import sources, tls
-from shardkv.settings.table import NodeConfig
+from shardkv.settings.table import ConfigError, NodeConfig
 from shardkv.util import portable
 
 log = logging.getLogger("shardkv.launcher")
@@ -143,12 +151,14 @@ class ExternalProcess(NodeProcess):
             os.close(self._handle)
 
 
-def _begun(command: list[str], lifeline: int, stdout: int) -> "subprocess.Popen[bytes]":
+def _begun(
+    command: list[str], lifeline: int, locks: Sequence[int], stdout: int
+) -> "subprocess.Popen[bytes]":
     return subprocess.Popen(  # noqa: S603  (our own program, no shell)
         [sys.executable, "-P", "-m", "shardkv", *command[1:], "--lifeline", str(lifeline)],
         stdin=subprocess.DEVNULL,
         stdout=stdout,
-        pass_fds=(lifeline,),
+        pass_fds=(lifeline, *locks),
         start_new_session=True,  # Only `up` receives Ctrl-C, and then stops its nodes.
         env=_inherited(),
     )
@@ -157,11 +167,11 @@ def _begun(command: list[str], lifeline: int, stdout: int) -> "subprocess.Popen[
 class GatewayProcess:
     """The `shardkv redis` process next to the first node. It is stateless, so it is just killed."""
 
-    def __init__(self, file: ClusterFile, lifeline: int) -> None:
+    def __init__(self, file: ClusterFile, lifeline: int, locks: Sequence[int]) -> None:
         host, _, port = file.endpoints[0].rpartition(":")
         self.command = ["shardkv", "redis", "--listen", f"{host}:{int(port) + REDIS_BESIDE_CLIENT}"]
         self.command += ["--endpoints", ",".join(file.endpoints)]
-        self.process = _begun(self.command, lifeline, subprocess.PIPE)
+        self.process = _begun(self.command, lifeline, locks, subprocess.PIPE)
         self.told = False
 
     async def url(self) -> str:
@@ -177,9 +187,16 @@ class GatewayProcess:
 class ChildProcess(NodeProcess):
     """A node process that `up` started and that exits with it."""
 
-    def __init__(self, name: str, place: NodeEntry, shared: Path | None, lifeline: int) -> None:
+    def __init__(
+        self,
+        name: str,
+        place: NodeEntry,
+        shared: Path | None,
+        lifeline: int,
+        locks: Sequence[int] = (),
+    ) -> None:
         super().__init__(name, place, shared)
-        self.process = _begun(self.command, lifeline, subprocess.DEVNULL)
+        self.process = _begun(self.command, lifeline, locks, subprocess.DEVNULL)
 
     @property
     def status(self) -> int | None:
@@ -191,6 +208,11 @@ class ChildProcess(NodeProcess):
         if status is None:
             return ""
         return f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
+
+
+def _left(deadline: float) -> float:
+    """Return the timeout for a request before the deadline, which is at least a second."""
+    return max(deadline - asyncio.get_running_loop().time(), 1.0)
 
 
 class Launcher:
@@ -216,6 +238,9 @@ class Launcher:
         self._gateway: GatewayProcess | None = None
         self._file, self._shared = file, shared
         self._say, self._warn = say, warn
+        self._data = Path(next(iter(file.nodes.values())).data).parent
+        self._known = known_membership(self._data, file)
+        self._child_lock = child_lock.acquire(self._data)
         self._reading, self._lifeline = os.pipe()
         self._processes: dict[str, NodeProcess] = {}
         self._stopping = asyncio.Event()
@@ -232,13 +257,12 @@ class Launcher:
         watch: asyncio.Task[None] | None = None
         status = 0
         try:
-            for name, place in self._file.nodes.items():
-                self._processes[name] = self._found(name, place) or self._started(name, place)
+            self._start_members()
             status = await self._until_ready()
             if self._redis and status == 0 and not self._stopping.is_set():
                 status = await self._start_gateway()
             if status == 0 and not self._stopping.is_set():
-                first = next(iter(self._file.nodes.values()))
+                first = next(iter(self._processes.values())).place
                 scheme = "http" if tls.of_environment(sources.environment()) is None else "https"
                 # Wire format: `shardkv demo`, the Makefile and the benchmarks parse these lines.
                 self._say(f"page {scheme}://{first.http}/")
@@ -256,11 +280,25 @@ class Launcher:
                     process.close()
             os.close(self._lifeline)
             os.close(self._reading)
+            os.close(self._child_lock)
         return status or (1 if killed and self._signals < 2 else 0)
+
+    def _start_members(self) -> None:
+        """Start the nodes that are not running, except those that appear to be forgotten."""
+        for name, place in self._file.nodes.items():
+            if found := self._found(name, place):
+                self._processes[name] = found
+            elif name not in self._known.forgotten:
+                self._processes[name] = self._started(name, place)
+        if not self._processes:
+            raise ConfigError(
+                f"all the nodes in {self._data / cluster_file.NAME} have been forgotten; start "
+                f"the current ones ({', '.join(self._known.joined)}) with `shardkv node --data DIR`"
+            )
 
     async def _start_gateway(self) -> int:
         """Start the Redis gateway, and return 0 or its failure status."""
-        self._gateway = GatewayProcess(self._file, self._reading)
+        self._gateway = GatewayProcess(self._file, self._reading, [self._child_lock])
         if url := await self._gateway.url():
             # Wire format: scripts parse this line.
             self._say(f"redis {url}")
@@ -268,7 +306,7 @@ class Launcher:
         return max(self._gateway.process.wait(), 1)
 
     def _started(self, name: str, place: NodeEntry) -> ChildProcess:
-        return ChildProcess(name, place, self._shared, self._reading)
+        return ChildProcess(name, place, self._shared, self._reading, [self._child_lock])
 
     def _found(self, name: str, place: NodeEntry) -> ExternalProcess | None:
         """Return the process already running in the node's directory, or None."""
@@ -322,7 +360,7 @@ class Launcher:
 
     def _secret(self) -> bytes:
         """Return the node secret, which this process uses to authenticate during the bootstrap."""
-        place = next(iter(self._file.nodes.values()))
+        place = next(iter(self._processes.values())).place
         return node_secret.read(Path(place.data), _common(self._shared).node_secret_file)
 
     async def _first_of(self, *tasks: asyncio.Task[Any]) -> None:
@@ -337,20 +375,21 @@ class Launcher:
 
     async def _establish(self, transport: GrpcTransport) -> None:
         deadline = asyncio.get_running_loop().time() + START_SECONDS
-        nodes = {name: place.client for name, place in self._file.nodes.items()}
-        operator = Operator(transport, nodes)
-        await self._introduce(operator, deadline)
+        operator = self._operator(transport)
+        await self._introduce(list(self._processes.values()), operator, deadline)
         controller, *initial_groups = group_specs(self._file)
-        directory = Path(next(iter(self._file.nodes.values())).data).parent
-        marker = directory / BOOTSTRAPPED_FILE
+        marker = self._data / BOOTSTRAPPED_FILE
         self._waits_for = "the controller"
         if not marker.exists():
             await operator.grow([controller], deadline=deadline)
         client = ControllerClient(
             transport, endpoints_of(self._file.endpoints), Random(secrets.randbits(64))
         )
-        self._waits_for = "every group to have a leader and all its replicas"
         try:
+            if resumed := await self._start_still_registered(client, deadline):
+                operator = self._operator(transport)
+                await self._introduce(resumed, operator, deadline)
+            self._waits_for = "every group to have a leader and all its replicas" + self._left_out()
             if not marker.exists():
                 password_file = _common(self._shared).admin_password_file
                 await enable_initial_auth(
@@ -369,10 +408,67 @@ class Launcher:
                 operator,
                 requested=self._file.requested_replicas,
                 initial_nodes=len(self._file.nodes),
-                timeout=max(deadline - asyncio.get_running_loop().time(), 1.0),
+                timeout=_left(deadline),
             )
+            view = await client.newest(timeout=_left(deadline))
+            others = {str(node): at.client for node, at in view.directory.nodes.items()}
+            self._report_absent(view, await operator.with_nodes(others).observe())
         finally:
             await client.close()
+
+    def _operator(self, transport: GrpcTransport) -> Operator:
+        return Operator(
+            transport, {name: one.place.client for name, one in self._processes.items()}
+        )
+
+    def _left_out(self) -> str:
+        """Return a remark on the nodes that a quorum may need but `up` has not started, or ""."""
+        names = [
+            name for name in (*self._file.nodes, *self._known.joined) if name not in self._processes
+        ]
+        if not names:
+            return ""
+        return f" (not started: {', '.join(names)}; start any that is a member with `shardkv node`)"
+
+    async def _start_still_registered(
+        self, client: ControllerClient, deadline: float
+    ) -> list[NodeProcess]:
+        """Start and return the nodes that only appeared to be forgotten, and report the others."""
+        held_back = [name for name in self._file.nodes if name not in self._processes]
+        if not held_back:
+            return []
+        self._waits_for = "the controller" + self._left_out()
+        registered = (await client.newest(timeout=_left(deadline))).directory.nodes
+        for name in held_back:
+            place = self._file.nodes[name]
+            if name in map(str, registered):
+                if node_directory.exists(Path(place.data)):  # Otherwise the node reports that.
+                    check_owner(Path(place.data), name, self._file.cluster)
+                self._processes[name] = self._found(name, place) or self._started(name, place)
+            else:
+                self._warn(
+                    f"{name} was forgotten and is not started; remove it from `nodes:` in "
+                    f"{self._data / cluster_file.NAME}"
+                )
+        return [self._processes[name] for name in held_back if name in self._processes]
+
+    def _report_absent(self, view: View, seen: Seen) -> None:
+        """Name each voter that joined later and is not running, since `ready` does not cover it."""
+        absent: dict[str, list[str]] = {}
+        for gid in (CONTROLLER, *view.config.groups):
+            led = leader_of(gid, seen)
+            for member in view.members(gid) if led is None else led[1].voters:
+                if member.node not in self._processes and seen.get(member.node) is None:
+                    absent.setdefault(member.node, []).append(str(gid))
+        for name, gids in absent.items():
+            directory = self._data / name
+            words = ["shardkv", "node", "--data", str(directory) if directory.is_dir() else "DIR"]
+            words += [] if self._shared is None else ["--config", str(self._shared)]
+            self._warn(
+                f"{name} is not running, so its replica is missing from group"
+                f"{'s' * (len(gids) > 1)} {', '.join(gids)}. `up` does not start nodes that "
+                f"joined later; start it with: {shlex.join(words)}"
+            )
 
     async def _until_users_are_known(self, deadline: float) -> None:
         """Wait until every new node has stored the user table.
@@ -397,7 +493,7 @@ class Launcher:
 
         The marker file is deleted last, so the next `up` resumes after an interruption.
         """
-        mark = Path(next(iter(self._file.nodes.values())).data).parent / cluster_file.GROWING
+        mark = self._data / cluster_file.GROWING
         if not mark.exists():
             return
         deadline = asyncio.get_running_loop().time() + RESTORED_SECONDS
@@ -406,9 +502,11 @@ class Launcher:
         mark.unlink()
         cluster_file.sync_directory(mark.parent)
 
-    async def _introduce(self, operator: Operator, deadline: float) -> None:
+    async def _introduce(
+        self, nodes: Sequence[NodeProcess], operator: Operator, deadline: float
+    ) -> None:
         """Print a line for each node, in order, as soon as the node responds."""
-        waiting = list(self._processes.values())
+        waiting = list(nodes)
         while waiting:
             seen = await operator.observe()
             while waiting and (status := seen[waiting[0].name]) is not None:
@@ -506,6 +604,8 @@ def up(
         ConfigError, DataUnusable, AddressInUse, DataInUse: Nothing was started.
     """
     password_file = _common(plan.config).admin_password_file
+    if (seeds := sources.variable("seeds")) in sources.environment():
+        warn(f"{seeds} is only for clients here: `up` runs its own cluster and joins no other")
     with location_check.unusable(plan.data):
         if password_file is not None and not (plan.data / BOOTSTRAPPED_FILE).exists():
             admin_password(password_file)  # Validate the password before creating anything.
@@ -515,6 +615,7 @@ def up(
         lock = DirectoryLock(plan.data)
     try:
         with location_check.unusable(plan.data):
+            child_lock.wait_for_release(plan.data, STOP_SECONDS, warn)
             file = prepare(plan)
         places = file.nodes.values()
         tls.check_names(
