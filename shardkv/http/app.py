@@ -7,6 +7,7 @@ streaming response continues for as long as the client stays connected.
 """
 
 import logging
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
@@ -25,8 +26,8 @@ from shardkv.http.browser_origin import (
     may_be_from_browser,
     unknown_page_reply,
 )
-from shardkv.http.conditions import check_any, check_write
-from shardkv.http.limits import JSON_BODY_BYTES_MAX
+from shardkv.http.conditions import WEAK_MATCH_HINT, check_any, check_write, has_weak_match
+from shardkv.http.limits import HALF_CLOSE_SECONDS, JSON_BODY_BYTES_MAX
 from shardkv.http.message import ClientGone, Header, Headers, Request
 from shardkv.http.metrics import HttpMetrics
 from shardkv.http.problems import (
@@ -69,13 +70,20 @@ async def send_streamed(streamed: StreamingReply, request: Request) -> None:
     try:
         connection.start_stream(request, streamed.status, _stream_headers(streamed))
         if request.method != "HEAD":
-            async with while_connected(request):
+            async with while_connected(request, _half_close_seconds(streamed)):
                 async for piece in pieces:
                     await connection.write_stream(request, piece)
         connection.end_stream(request)
     finally:
         streamed.ended()
         await pieces.aclose()
+
+
+def _half_close_seconds(streamed: StreamingReply) -> float:
+    """Return for how long the end of the client's input does not end this stream."""
+    if streamed.media_type == EVENT_STREAM:
+        return 0  # It may be silent for a long time, so no write would reveal a closed connection.
+    return HALF_CLOSE_SECONDS if streamed.media_type == LINES else math.inf
 
 
 async def _authorized_chunks(streamed: StreamingReply, by: Principal) -> AsyncIterator[bytes]:
@@ -266,7 +274,7 @@ class App:
                 by.audit.refusal(by.audit_event, error.name)
             if isinstance(error, UnknownOrigin) and accepts_html(request.headers):
                 return unknown_page_reply()
-            answer = problem_reply(_explained(error, route))
+            answer = problem_reply(_explained(error, route, request.headers))
             if answer.status in (429, 503) and _is_event_source(request.headers):
                 return event_stream_retry_reply(answer)
             return answer
@@ -322,12 +330,16 @@ async def _audited(route: "Route", context: RequestContext) -> Reply | Streaming
     return reply
 
 
-def _explained(error: Problem | ShardKVError | ShardCtrlerError, route: "Route | None") -> Problem:
+def _explained(
+    error: Problem | ShardKVError | ShardCtrlerError, route: "Route | None", headers: Headers
+) -> Problem:
     """Return the problem for an error, with the advice that depends on the whole request."""
     problem = error if isinstance(error, Problem) else problem_of(error)
     options = None if route is None else route.options
     if isinstance(problem, UnknownOption) and options and (hint := options.hint(problem.option)):
         return BadRequest(f"{problem.rejection}; {hint}")
+    if problem.status == 412 and has_weak_match(headers):
+        problem.detail += f"; {WEAK_MATCH_HINT}"
     return problem
 
 

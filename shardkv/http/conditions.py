@@ -197,6 +197,17 @@ def _tags(headers: Headers, name: bytes, words: str) -> EntityTags:
     )
 
 
+WEAK_MATCH_HINT: Final = (
+    'a weak ETag (W/"...") never satisfies If-Match. This server sends only strong ETags, but a '
+    "proxy that compresses responses may weaken them: remove the W/, or disable the compression"
+)
+
+
+def has_weak_match(headers: Headers) -> bool:
+    """Return whether `If-Match` lists a weak tag."""
+    return any(prefix for prefix, _ in _TAG.findall(list_header(headers, b"if-match") or b""))
+
+
 EXAMPLE: Final = "Sun, 06 Nov 1994 08:49:37 GMT"
 
 

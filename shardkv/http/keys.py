@@ -26,7 +26,7 @@ from shardkv.http.limits import (
     RAW_BODY_BYTES_MAX,
     TIMEOUT_SECONDS_MAX,
 )
-from shardkv.http.message import Headers
+from shardkv.http.message import HalfClosed, Headers
 from shardkv.http.options import GUARDS, normalized
 from shardkv.http.problems import BadRequest, Problem, UnknownOption, problem_of
 from shardkv.http.replies import (
@@ -117,8 +117,11 @@ class KeyHandlers:
             return _not_modified(row, condition) or row_with_ttl_reply(key, row_with_ttl, form)
         if "wait" in query:
             seconds = _wait_of(query, condition, session)
-            async with request.body.staying(), request.by.waiting():
-                row = await self._wait_for_change(clerk, key, condition, seconds, how.timeout)
+            try:
+                async with request.body.staying(half_close_seconds=0), request.by.waiting():
+                    row = await self._wait_for_change(clerk, key, condition, seconds, how.timeout)
+            except HalfClosed:  # The client may be gone, so free its slot and answer at once.
+                row = await clerk.get_row(key, timeout=how.timeout)
             return _not_modified(row, condition) or row_reply(key, row, form)
         with session_token_on_errors(session):
             row = await clerk.get_row(

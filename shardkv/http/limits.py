@@ -34,6 +34,12 @@ GONE_SECONDS: Final = 10.0
 """Like `SEND_SECONDS`, for a client whose machine has stopped responding."""
 LINGER_SECONDS: Final = 10.0
 """How long a client may keep sending a rejected request before it is disconnected."""
+HALF_CLOSE_SECONDS: Final = 0.1
+"""How soon after the start of long-running work the end of input still counts as a half-close.
+
+TCP does not reveal whether a client that stops sending is still reading. One that half-closes does
+so right after its request. One that closes later has given up, so its work is canceled.
+"""
 KEEP_ALIVE_SECONDS: Final = 4200
 """Idle timeout of a connection.
 

@@ -22,6 +22,10 @@ class ClientGone(Exception):
     """The client has closed the connection, so no response can be sent."""
 
 
+class HalfClosed(ClientGone):
+    """The client has closed at least its sending side, and is assumed to have stopped waiting."""
+
+
 class Headers:
     """The headers of a request. Iteration yields them in the order in which they were sent.
 
@@ -100,6 +104,7 @@ class Request:
         keep_alive: Whether the connection may stay open after the response.
         expects_continue: Whether the client sent `Expect: 100-continue`.
         is_complete: Whether the whole body has arrived.
+        is_half_closed: Whether the client has stopped sending. It may or may not still be reading.
         is_closed: Whether the response has been sent, or can no longer be sent.
     """
 
@@ -111,6 +116,7 @@ class Request:
         "headers",
         "is_closed",
         "is_complete",
+        "is_half_closed",
         "keep_alive",
         "method",
         "path",
@@ -135,7 +141,7 @@ class Request:
         self.headers = headers
         self.version = version
         self.keep_alive = keep_alive
-        self.expects_continue = self.is_complete = self.is_closed = False
+        self.expects_continue = self.is_complete = self.is_closed = self.is_half_closed = False
         self._buffer = bytearray()
         self._waiter: asyncio.Future[None] | None = None
 
@@ -164,12 +170,23 @@ class Request:
         self._buffer.clear()
         return piece
 
-    async def wait_closed(self) -> None:
-        """Return when the client has disconnected. The rest of the body is discarded."""
+    async def wait_closed(self, half_close_seconds: float = 0) -> None:
+        """Return when the client has disconnected. The rest of the body is discarded.
+
+        Args:
+            half_close_seconds: A client that stops sending within this time is assumed to be still
+                reading. One that stops later counts as disconnected.
+        """
+        loop = asyncio.get_running_loop()
+        deadline, is_reading = loop.time() + half_close_seconds, False
         while not self.is_closed:
+            if self.is_half_closed and not is_reading:
+                if loop.time() >= deadline:
+                    return
+                is_reading = True
             self._buffer.clear()
             self.connection.want_input(self)
-            self._waiter = asyncio.get_running_loop().create_future()
+            self._waiter = loop.create_future()
             await self._waiter
 
     # The server calls the following methods.
@@ -186,6 +203,11 @@ class Request:
         self.is_complete = True
         if self._waiter is not None:
             self._wake()
+
+    def feed_eof(self) -> None:
+        """Record that the client has closed its sending side after this complete request."""
+        self.is_half_closed = True
+        self._wake()
 
     def close(self) -> None:
         """Record that the response has been sent or that the client has disconnected."""

@@ -57,8 +57,7 @@ WHY: Final[Mapping[int, str]] = {
     429: "Too many requests are in flight. The request had no effect; retry after `Retry-After`.",
     431: "The headers are too many or too long. The request had no effect.",
     500: "An internal error occurred; see the node's log. A write **may have been applied**.",
-    501: "The request uses HTTP/2, an unknown method or an unknown transfer coding, and had no "
-    "effect.",
+    501: "The request uses an unknown method or an unknown transfer coding, and had no effect.",
     503: "The cluster could not serve the request in time. The request had no effect; retry "
     "after `Retry-After`.",
     504: "The request timed out and its outcome is unknown: **it may have been applied**, or may "

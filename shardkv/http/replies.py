@@ -19,14 +19,13 @@ _PROBLEM_HEADERS: Final[Headers] = ((b"content-type", MEDIA_TYPE.encode()),)
 _ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"))
 
 AS_IT_IS: Final[Headers] = ((b"x-content-type-options", b"nosniff"),)
-ALWAYS: Final[Headers] = (*AS_IT_IS, (b"cache-control", b"no-store"))
-"""Default headers. Values are user data, so browsers must not sniff them, nor caches store them."""
+ALWAYS: Final[Headers] = (*AS_IT_IS, (b"cache-control", b"no-store, no-transform"))
+"""Default headers. Values are user data, so browsers must not sniff them, nor caches store them.
 
-AT_ONCE: Final[Headers] = (
-    *AS_IT_IS,
-    (b"cache-control", b"no-store, no-transform"),
-    (b"x-accel-buffering", b"no"),
-)
+A proxy that compresses a response also weakens its ETag, which `If-Match` then never matches.
+"""
+
+AT_ONCE: Final[Headers] = (*ALWAYS, (b"x-accel-buffering", b"no"))
 """Headers for event streams. Proxies must not buffer them, or compress them, which also buffers."""
 
 EVENT_STREAM: Final = "text/event-stream"

@@ -24,12 +24,13 @@ from shardkv.http.limits import (
     BODY_RATE_MIN,
     BODY_SECONDS,
     FILE_SECONDS,
+    HALF_CLOSE_SECONDS,
     TIMEOUT_SECONDS_DEFAULT,
     TIMEOUT_SECONDS_MAX,
     TIMEOUT_SECONDS_MIN,
     URL_BYTES_MAX,
 )
-from shardkv.http.message import CLOSE, ClientGone, Headers, Request
+from shardkv.http.message import CLOSE, ClientGone, HalfClosed, Headers, Request
 from shardkv.http.problems import (
     ANY_SIZE,
     BadRequest,
@@ -50,6 +51,8 @@ OCTETS: Final = "application/octet-stream"
 _HEX: Final = re.compile(rb"%([0-9A-Fa-f]{2})?")
 _PERCENT: Final = ord("%")
 _BOM: Final = b"\xef\xbb\xbf"
+_UTF_8: Final = re.compile(r"utf[-_]?8|(us[-_]?)?ascii")
+"""The names of UTF-8 and of its subset ASCII."""
 _TIMEOUT: Final = re.compile(r"[0-9]{1,5}(\.[0-9]{1,6})?", re.ASCII)
 _WHOLE: Final = re.compile(r"0|[1-9][0-9]{0,18}", re.ASCII)
 
@@ -199,7 +202,7 @@ def media_type(headers: Headers) -> str:
     """Return the body's media type in lower case without parameters, or "" if there is none.
 
     Raises:
-        Problem: The declared charset is not UTF-8.
+        Problem: The declared charset is neither UTF-8 nor ASCII.
     """
     value = header(headers, b"content-type")
     return "" if value is None else _media_type(value)
@@ -207,11 +210,14 @@ def media_type(headers: Headers) -> str:
 
 @lru_cache(32)  # Clients send the same few values with every request.
 def _media_type(value: bytes) -> str:
-    name, _, rest = value.decode("latin-1").partition(";")
-    charset = rest.lower().replace(" ", "").replace('"', "")
-    if "charset=" in charset and "charset=utf-8" not in charset:
-        raise Problem(415, "unsupported-charset", "the charset must be UTF-8")
-    return name.strip().lower()
+    name, *parameters = [part.strip() for part in value.decode("latin-1").lower().split(";")]
+    for parameter in parameters:
+        key, _, charset = parameter.replace(" ", "").replace('"', "").partition("=")
+        # Raw bytes have no charset, but some clients add one to every media type.
+        if key == "charset" and name != OCTETS and not _UTF_8.match(charset):
+            words = f"the charset must be UTF-8, not {quoted(charset)}; or send {OCTETS}"
+            raise Problem(415, "unsupported-charset", words)
+    return name
 
 
 def negotiate_media_type(headers: Headers, *offered: str) -> str:
@@ -374,17 +380,21 @@ def query_integer(
 
 
 @asynccontextmanager
-async def while_connected(request: Request) -> AsyncIterator[None]:
+async def while_connected(request: Request, half_close_seconds: float) -> AsyncIterator[None]:
     """Cancel the enclosed block when the client disconnects, discarding any further input.
 
     The block is canceled immediately rather than at its next write, because other clients may be
     waiting for its slot.
 
+    Args:
+        half_close_seconds: See `Request.wait_closed`.
+
     Raises:
         ClientGone: The client disconnected.
+        HalfClosed: The client stopped sending, and a response can still be attempted.
     """
     loop = asyncio.get_running_loop()
-    leaving = loop.create_task(request.wait_closed())
+    leaving = loop.create_task(request.wait_closed(half_close_seconds))
     try:
         async with asyncio.timeout(None) as there:
 
@@ -398,7 +408,7 @@ async def while_connected(request: Request) -> AsyncIterator[None]:
                 leaving.remove_done_callback(left)
     except TimeoutError:
         if there.expired():
-            raise ClientGone from None
+            raise (ClientGone if request.is_closed else HalfClosed) from None
         raise
     finally:
         leaving.cancel()
@@ -485,9 +495,11 @@ class Body:
             if piece:
                 yield piece
 
-    def staying(self) -> AbstractAsyncContextManager[None]:
+    def staying(
+        self, half_close_seconds: float = HALF_CLOSE_SECONDS
+    ) -> AbstractAsyncContextManager[None]:
         """Return `while_connected` for this request. The rest of the body is discarded."""
-        return while_connected(self._request)
+        return while_connected(self._request, half_close_seconds)
 
     def close(self) -> None:
         if self._taken:

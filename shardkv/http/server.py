@@ -82,12 +82,6 @@ UNAUTHENTICATED_SHARE_DIVISOR: Final = 8
 
 They may use more until the port is full, because every connection starts out unauthenticated.
 """
-_NO_UPGRADE: Final = Problem(
-    501,
-    "no-upgrade",
-    "a request that has a body or is followed by pipelined requests cannot ask for a protocol "
-    "upgrade; configure the client to use HTTP/1.1",
-)
 _HOST: Final = re.compile(rb"(\[[0-9A-Za-z.:%~-]+\]|[0-9A-Za-z._~!$&'()*+,;=%-]*)(:[0-9]*)?")
 """The syntax of a `Host` header (RFC 9110, section 7.2)."""
 _REQUEST_LINE: Final = re.compile(rb"(\r\n)*[A-Za-z-]{1,40} [!-~]+ HTTP/1\.[01]\r\n")
@@ -135,9 +129,7 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, app: Application, state: "_State") -> None:
         self._app, self._state = app, state
         self._loop = asyncio.get_running_loop()
-        self._parser = HttpRequestParser(self)
-        # Ignore data after a request with `Connection: close`, so that the request is still served.
-        self._parser.set_dangerous_leniencies(lenient_data_after_close=True)
+        self._parser = self._new_parser()
         self.idle_since: float | None = None
         self._is_spare = False  # A spare connection exceeds the limit and may send only one probe.
 
@@ -150,6 +142,7 @@ class HttpConnection(asyncio.Protocol):
         self._valid_host = b""  # Clients repeat their Host header, so it is validated once.
         self._headers_timer: asyncio.TimerHandle | None = None
         self._incoming: Request | None = None  # The request whose body is still arriving.
+        self._declined_head = b""  # The head of a request to parse again without its `Upgrade`.
 
         # The requests whose responses are not complete, oldest first.
         self._requests: deque[Request] = deque()
@@ -166,6 +159,12 @@ class HttpConnection(asyncio.Protocol):
         self._arrived = 0  # Changes whenever the client has received more output.
         # When `_arrived` last changed; None if no output is pending.
         self._taken_at: float | None = None
+
+    def _new_parser(self) -> HttpRequestParser:
+        parser = HttpRequestParser(self)
+        # Ignore data after a request with `Connection: close`, so that the request is still served.
+        parser.set_dangerous_leniencies(lenient_data_after_close=True)
+        return parser
 
     # Serving requests
 
@@ -325,22 +324,36 @@ class HttpConnection(asyncio.Protocol):
         if self._refusal is not None or self._transport.is_closing():
             return
         self._unread_bytes += len(data)
-        try:
-            self._parser.feed_data(data)
-        except HttpParserError as error:
-            self._refuse_malformed(error, data)
-            return
-        except HttpParserUpgrade as upgrade:
-            # The server ignores the `Upgrade` header and serves the request. But the parser has
-            # stopped after the headers, so any further requests in `data` are lost.
-            if upgrade.args[0] < len(data):
-                self._refuse(_NO_UPGRADE)
+        while True:
+            try:
+                self._parser.feed_data(data)
+                break
+            except HttpParserError as error:
+                self._refuse_malformed(error, data)
                 return
+            except HttpParserUpgrade as upgrade:  # See `_decline_upgrade`.
+                data, self._declined_head = self._declined_head + data[upgrade.args[0] :], b""
+                self._parser = self._new_parser()
         if self._unread_bytes > URL_BYTES_MAX + HEADERS_BYTES_MAX:
             # The parser buffers an unfinished header or trailer without reporting it.
             self._refuse(Problem(431, "headers-too-long", "the request's headers are too long"))
         elif self._in_headers:
             self._await_headers()
+
+    def eof_received(self) -> bool:
+        """Keep the connection open until the complete requests are answered (RFC 9112, 9.6)."""
+        # asyncio cannot keep a TLS connection half-open.
+        if self._transport.is_closing() or self.peer.scheme == "https":
+            return False
+        self._stop_awaiting_headers()
+        self._in_message = self._in_headers = False
+        if self._incoming is not None and not self._incoming.is_closed:
+            self._requests.pop().close()  # Its body is incomplete, so it must not be executed.
+        for request in self._requests:
+            request.feed_eof()
+        if self._requests and self._refusal is None:
+            self._requests[-1].keep_alive = False
+        return bool(self._requests)
 
     def pause_writing(self) -> None:
         self._is_write_paused = True
@@ -403,6 +416,9 @@ class HttpConnection(asyncio.Protocol):
         if self._headers_timer is not None:
             self._stop_awaiting_headers()
         version = self._parser.get_http_version()
+        if self._parser.should_upgrade():
+            self._decline_upgrade(version)
+            return
         headers = self._checked_headers(version)
         self._lines = []  # Trailers must not become request headers.
         url = parse_url(self._url)
@@ -437,11 +453,26 @@ class HttpConnection(asyncio.Protocol):
             self._pause_reading()
 
     def on_message_complete(self) -> None:
+        if self._declined_head:
+            return
         self._unread_bytes = 0
         self._in_message = False
         request, self._incoming = self._incoming, None
         assert request is not None, "the request must end after its headers"
         request.feed_end()
+
+    def _decline_upgrade(self, version: str) -> None:
+        """Ignore an offer to switch protocols, as RFC 9110, section 7.8, allows.
+
+        The parser stops after the head of such a request, and takes the body for data of the other
+        protocol. Resuming it would read the body as further requests. A new parser therefore reads
+        the request again, without the offer.
+        """
+        if self._method == b"CONNECT":  # The parser treats it as an upgrade whatever its headers.
+            self._stop(_bad("CONNECT is not supported; this server is not a proxy"))
+        start = b"%b %b HTTP/%b" % (self._method, self._url, version.encode())
+        lines = [b":".join(line) for line in self._lines if line[0].strip() != b"upgrade"]
+        self._declined_head = b"\r\n".join([start, *lines, b"\r\n"])
 
     def _checked_headers(self, version: str) -> Headers:
         """Validate the request's version, target and headers, and return the headers.
@@ -467,16 +498,12 @@ class HttpConnection(asyncio.Protocol):
             if not _HOST.fullmatch(hosts[0]):
                 self._stop(_bad("the Host header must be a host with an optional port"))
             self._valid_host = hosts[0]
-        if not is_path:  # CONNECT
+        if not is_path:
             self._stop(_bad("the request target must be a path"))
         if _HASH in self._url:  # Dropping the fragment would address a different key.
             self._stop(_bad("the request target must not contain '#'; encode it as %23 in a key"))
         if version == "1.0" and b"transfer-encoding" in headers.by_name:
             self._stop(_bad("HTTP/1.0 does not support Transfer-Encoding; send a Content-Length"))
-        if self._parser.should_upgrade() and _announces_body(headers):
-            # The parser would treat the body as data of the other protocol: the value would be
-            # empty, and its bytes would be read as further requests.
-            self._stop(_NO_UPGRADE)
         return headers
 
     # Rejecting requests
@@ -614,11 +641,6 @@ class HttpConnection(asyncio.Protocol):
     def abort(self) -> None:
         """Close the connection immediately."""
         self._transport.abort()
-
-
-def _announces_body(headers: Headers) -> bool:
-    given = headers.by_name
-    return b"transfer-encoding" in given or bool(given.get(b"content-length", b"").strip(b" \t0"))
 
 
 def _peer_of(transport: asyncio.Transport) -> Peer:

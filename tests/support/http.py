@@ -153,6 +153,7 @@ class HttpClient:
         *,
         pieces_seconds: float = 0.0,
         read_seconds: float | None = None,
+        half_close_seconds: float | None = None,
     ) -> Answer:
         """One request.
 
@@ -160,6 +161,7 @@ class HttpClient:
             body: In one piece, or in pieces.
             pieces_seconds: Between two pieces.
             read_seconds: When the client leaves; None: it stays to the end.
+            half_close_seconds: When the client closes its sending side; None: never.
         """
         pieces = [body] if isinstance(body, bytes) else list(body)
         client, server = (self._peer, 50000), ("127.0.0.1", 7402)
@@ -188,6 +190,9 @@ class HttpClient:
             sending = asyncio.ensure_future(send_pieces())
         task = asyncio.ensure_future(self._app(request))
         try:
+            if half_close_seconds is not None:
+                await asyncio.sleep(half_close_seconds)
+                request.feed_eof()
             if read_seconds is not None:
                 await asyncio.sleep(read_seconds)
                 request.close()

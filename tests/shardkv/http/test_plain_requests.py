@@ -71,3 +71,38 @@ def test_booleans_and_consistency_ignore_case(tmp_path: Path) -> None:
         assert "ttl" not in (await http.get("/kv/a?ttl=False")).json()
 
     with_world(tmp_path, story)
+
+
+def test_every_name_of_utf_8_and_ascii_is_accepted_as_a_charset(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        for kind, status in (
+            ("application/json; charset=utf8", 200),
+            ('application/json;Charset="US-ASCII"', 200),
+            ("application/json; charset=ascii; v=1", 200),
+            ("application/octet-stream; charset=binary", 204),
+            ("application/json; charset=utf-16", 415),
+            ("text/plain; charset=iso-8859-1", 415),
+        ):
+            answer = await world.http.ask("PUT", "/kv/a", b'{"value":"x"}', {"content-type": kind})
+            assert answer.status == status, kind
+
+    with_world(tmp_path, story)
+
+
+@pytest.mark.parametrize("target", ["/kv/a", "/files/a"])
+def test_proxies_may_not_weaken_an_etag_and_a_weak_one_is_explained(
+    tmp_path: Path, target: str
+) -> None:
+    async def story(world: World) -> None:
+        http = world.http
+        await http.put(target, b"old")
+        read = await http.get(target)
+        assert "no-transform" in read.headers["cache-control"]
+
+        weak = await http.put(target, b"new", if_match="W/" + read.headers["etag"])
+        stale = await http.put(target, b"new", if_match='"99"')
+
+        assert weak.status == 412 and "remove the W/" in weak.json()["detail"]
+        assert stale.status == 412 and "W/" not in stale.json()["detail"]
+
+    with_world(tmp_path, story)

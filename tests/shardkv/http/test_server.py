@@ -111,12 +111,23 @@ def statuses(answer: bytes) -> list[int]:
     return [int(found) for found in re.findall(rb"HTTP/1\.1 (\d{3}) ", answer)]
 
 
+def bodies(answer: bytes) -> list[int]:
+    """Return the body sizes that `app` reported in its responses."""
+    return [int(found) for found in re.findall(rb"\r\n\r\n(\d+)", answer)]
+
+
 REFUSED = {
     "random bytes": (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03 hello\r\n\r\n", 400),
     "another protocol": (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 400),
     "no target": (b"GET\r\n\r\n", 400),
     "no path": (b"GET * HTTP/1.1\r\nHost: a\r\n\r\n", 400),
     "CONNECT": (b"CONNECT a:1 HTTP/1.1\r\nHost: a\r\n\r\n", 400),
+    "CONNECT with a path": (b"CONNECT / HTTP/1.1\r\nHost: a\r\n\r\n", 400),
+    "an upgrade offer with two lengths": (
+        b"PUT / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: h2c\r\n"
+        b"Content-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n",
+        400,
+    ),
     "a negative length": (b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: -1\r\n\r\n", 400),
     "no length": (b"PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: x\r\n\r\n", 400),
     "two lengths": (
@@ -241,7 +252,7 @@ UPGRADE = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Setting
 def test_a_value_is_never_taken_for_the_protocol_that_its_client_asks_for(
     length: bytes, body: bytes, apart: bool
 ) -> None:
-    """As `curl --http2` does: nothing would be stored, and the value's bytes be requests."""
+    """As with `curl --http2`. The parser alone would read the value as further requests."""
 
     async def story(_: HttpServer, port: int) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -250,7 +261,8 @@ def test_a_value_is_never_taken_for_the_protocol_that_its_client_asks_for(
             await writer.drain()
             await asyncio.sleep(0.02)
         writer.write(body)
-        assert statuses(await reader.read()) == [501]
+        writer.write(b"PUT /x HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+        assert bodies(await reader.read()) == [len(GET), 0]
         writer.close()
 
     with_server(story)
@@ -283,10 +295,43 @@ def test_what_follows_an_upgrade_is_not_lost_in_part(apart: bool) -> None:
             await writer.drain()
             await asyncio.sleep(0.02)
         writer.write(GET)
-        assert statuses(await reader.read()) == [200, 501]
+        writer.write_eof()
+        assert bodies(await reader.read()) == [0, len(GET)]
         writer.close()
 
     with_server(story)
+
+
+PUT = b"PUT /x HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nhi"
+
+
+@pytest.mark.parametrize(
+    ("data", "sizes"),
+    [
+        pytest.param(b"", [], id="nothing"),
+        pytest.param(PUT, [2], id="one request"),
+        pytest.param(PUT + GET + PUT, [2, 0, 2], id="a pipeline"),
+        pytest.param(PUT[:-1], [], id="an incomplete body"),
+        pytest.param(PUT + PUT[:-1], [2], id="a request and an incomplete body"),
+        pytest.param(PUT + PUT[:20], [2], id="a request and an incomplete head"),
+    ],
+)
+def test_a_half_closed_client_gets_a_response_to_each_complete_request(
+    data: bytes, sizes: list[int]
+) -> None:
+    async def delayed(request: Request) -> None:
+        await asyncio.sleep(0.01)  # As with the store, the end of input arrives first.
+        await app(request)
+
+    async def story(server: HttpServer, port: int) -> None:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(data)
+        writer.write_eof()
+        assert bodies(await reader.read()) == sizes
+        await until(lambda: server.connections == 0)
+        writer.close()
+
+    with_server(story, delayed)
 
 
 def test_a_body_that_its_client_may_keep_back_ends_the_connection() -> None:
