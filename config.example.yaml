@@ -3,8 +3,8 @@
 # precedence is: flag, environment variable (SHARDKV_ plus the key), file, default.
 # `shardkv auto` accepts all of these flags. `shardkv node` accepts all except --node and
 # --shards, which are fixed when the data directory is created.
-# All nodes can share an edited copy of this file: pass it to `shardkv node`, `auto` or
-# `up` with --config. Each node keeps its own name and addresses.
+# All nodes can share an edited copy of this file: pass it to `shardkv node`, `auto`,
+# `server` or `up` with --config or SHARDKV_CONFIG. Nodes keep their names and addresses.
 
 # name of this node; must be unique in the cluster
 # (name; SHARDKV_NODE, --node)

@@ -41,7 +41,7 @@ from raft.host.background import cancel_and_wait
 from shardkv import aio
 from shardkv.admin.operator import Operator
 from shardkv.cli.failures import Exit
-from shardkv.cli.request import WholeNumber
+from shardkv.cli.request import PathType, WholeNumber
 from shardkv.client.clerk import Clerk
 from shardkv.datadir import cluster_file
 from shardkv.datadir.cluster_file import ClusterFile
@@ -51,7 +51,9 @@ from shardkv.process.run import loop_factory
 from shardkv.process.up import START_SECONDS
 from shardkv.protocol.admin import ReplicaStatus, Seen, leader_of
 from shardkv.routing import SlotRouting
-from shardkv.settings import sources, tls
+from shardkv.settings import sources, tls, values
+from shardkv.settings.shared import check_for_all
+from shardkv.settings.values import ConfigError
 from shardkv.transactions import Add, AtLeast
 from shardkv.types import Put, Row
 
@@ -247,6 +249,7 @@ class Cluster:
             await self.restart(node)
         self._up = await _shardkv(
             "up", "--data", str(self.directory), "--nodes", str(INITIAL_NODES),
+            "--groups", "1", "--replicas", str(INITIAL_NODES),
             "--shards", str(SHARDS), "--base-port", str(self._base_port),
             stdout=asyncio.subprocess.PIPE,
         )  # fmt: skip
@@ -336,9 +339,30 @@ async def _shardkv(
     return await asyncio.create_subprocess_exec(
         sys.executable, "-P", "-m", "shardkv", *arguments,
         stdin=asyncio.subprocess.DEVNULL, stdout=stdout, stderr=stderr, start_new_session=True,
-        # A ballast file would be larger than all the data.
-        env={"SHARDKV_BALLAST_BYTES": "0", **sources.environment()},
+        env=node_environment(),
     )  # fmt: skip
+
+
+def node_environment() -> dict[str, str]:
+    """Return the environment of the demo's processes.
+
+    Raises:
+        ConfigError: The environment or `SHARDKV_CONFIG` has a setting that the demo cannot use.
+    """
+    environment = dict(sources.environment())
+    named = environment.get("SHARDKV_CONFIG")
+    file = PathType().convert(named, None, None) if named else None
+    given = sources.collect(environment=environment, file=file)
+    if check_for_all(file, environment) not in (None, SHARDS):
+        raise ConfigError(f"{given['shards'].where}: the demo uses {SHARDS} shards; remove it")
+    if "admin_password_file" in given and not values.is_off(given["admin_password_file"].joined):
+        raise ConfigError(
+            f"{given['admin_password_file'].where}: the demo's clients do not log in; remove it"
+        )
+    environment.pop(sources.variable("seeds"), None)  # The added nodes must join this cluster.
+    if "ballast_bytes" not in given:  # A ballast file would be larger than all the data.
+        environment[sources.variable("ballast_bytes")] = "0"
+    return environment
 
 
 class Workload:
@@ -769,4 +793,5 @@ def demo(base_port: int, keep: Path | None) -> int:
 
     Exits with status 0 only if no write was lost or duplicated.
     """
+    node_environment()  # Reject unusable settings before anything is created.
     return run(base_port=base_port, keep=keep, say=click.echo)

@@ -81,6 +81,17 @@ def with_settings(*, but: Sequence[str]) -> Callable[[Any], Any]:
     return decorate
 
 
+def config_option(text: str) -> Callable[[Any], Any]:
+    """Add `--config`, which defaults to `SHARDKV_CONFIG`, to a command that starts nodes."""
+    return click.option(
+        "--config",
+        "file",
+        type=PathType(),
+        envvar="SHARDKV_CONFIG",
+        help=text.replace(".", " (env: SHARDKV_CONFIG).", 1),
+    )
+
+
 def _default(row: table.Key) -> str:
     """Format a setting's default for help, in configuration file syntax and with its unit."""
     if row.required or row.default == ():
@@ -98,13 +109,9 @@ def _metavar(row: table.Key) -> str:
 
 @click.command(epilog="Example: shardkv node --data ./data/n1")
 @click.option("--data", type=PathType(), required=True, help="The node's data directory.")
-@click.option(
-    "--config",
-    "file",
-    type=PathType(),
-    help="Configuration file, which nodes can share. The node's name, and any addresses, "
-    "seeds or shard count that the file omits, come from DIR/node.yaml. [default: "
-    "DIR/node.yaml]",
+@config_option(
+    "Configuration file, which nodes can share. The node's name, and any addresses, seeds or "
+    "shard count that the file omits, come from DIR/node.yaml. [default: DIR/node.yaml]"
 )
 @click.option(
     "--lifeline", type=WholeNumber(0, 2**20), hidden=True, help="Stop when this pipe is closed."
@@ -116,8 +123,8 @@ def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | Non
     The data directory must already exist; create it with `shardkv init`. The log is written to
     DIR/node.log.
 
-    Settings are read from flags, SHARDKV_* environment variables, DIR/node.yaml and the defaults,
-    in that order of precedence.
+    Settings are read from flags, SHARDKV_* environment variables, the configuration file and the
+    defaults, in that order of precedence.
     """
     from shardkv.process.run import run
 
@@ -132,6 +139,24 @@ def node(data: Path, file: Path | None, lifeline: int | None, **flags: str | Non
 
 
 PROCESSES_MAX: Final = 256
+
+groups_option = click.option(
+    "--groups",
+    type=WholeNumber(1, GROUPS_MAX),
+    envvar="SHARDKV_GROUPS",
+    help="Number of groups in a new cluster (env: SHARDKV_GROUPS). [default: as many as "
+    "fit without sharing nodes]",
+)
+processes_option = click.option(
+    "--processes",
+    type=WholeNumber(1, PROCESSES_MAX),
+    envvar="SHARDKV_PROCESSES",
+    default=1,
+    show_default=True,
+    help="Number of nodes to run on this machine, since each uses one CPU core (env: "
+    "SHARDKV_PROCESSES). They are named NAME, NAME-2, ..., with directories next to "
+    "DIR and ports 10 apart.",
+)
 
 
 @click.command(
@@ -148,13 +173,7 @@ Example, on each of three machines, with its own name and address:
     required=True,
     help="The node's data directory, created on first start (env: SHARDKV_DATA).",
 )
-@click.option(
-    "--groups",
-    type=WholeNumber(1, GROUPS_MAX),
-    envvar="SHARDKV_GROUPS",
-    help="Number of groups in a new cluster (env: SHARDKV_GROUPS). [default: as many as "
-    "fit without sharing nodes]",
-)
+@groups_option
 @click.option(
     "--replicas",
     type=WholeNumber(1, REPLICAS_MAX),
@@ -164,24 +183,8 @@ Example, on each of three machines, with its own name and address:
     help="Replication factor of a new cluster; replicas are added as nodes join (env: "
     "SHARDKV_REPLICAS).",
 )
-@click.option(
-    "--config",
-    "file",
-    type=PathType(),
-    envvar="SHARDKV_CONFIG",
-    help="Configuration file, which nodes can share (env: SHARDKV_CONFIG). [default: "
-    "DIR/node.yaml]",
-)
-@click.option(
-    "--processes",
-    type=WholeNumber(1, PROCESSES_MAX),
-    envvar="SHARDKV_PROCESSES",
-    default=1,
-    show_default=True,
-    help="Number of nodes to run on this machine, since each uses one CPU core (env: "
-    "SHARDKV_PROCESSES). They are named NAME, NAME-2, ..., with directories next to "
-    "DIR and ports 10 apart.",
-)
+@config_option("Configuration file, which nodes can share. [default: DIR/node.yaml]")
+@processes_option
 @click.option(
     "--lifeline", type=WholeNumber(0, 2**20), hidden=True, help="Stop when this pipe is closed."
 )
@@ -209,11 +212,34 @@ def auto(
 
     By default, the peer port is the client port + 1, and the HTTP port is the client port + 2.
     """
-    from shardkv.process.auto import BootstrapOptions, run
-
     location_check.check(data, new=not node_directory.exists(data))
     make_streams_nonblocking()
     given = {key: text for key, text in flags.items() if text is not None}
+    with port_conflict_hint(BY_FLAGS):
+        return run_auto(
+            data,
+            given,
+            file,
+            groups=groups,
+            replicas=replicas,
+            processes=processes,
+            lifeline=lifeline,
+        )
+
+
+def run_auto(
+    data: Path,
+    flags: Mapping[str, str],
+    file: Path | None,
+    *,
+    groups: int | None,
+    replicas: int,
+    processes: int,
+    lifeline: int | None = None,
+) -> int:
+    """Run the nodes of `auto` or `server`, and return the exit status."""
+    from shardkv.process.auto import BootstrapOptions, run
+
     if processes > 1:
         from shardkv.process import machine
 
@@ -223,14 +249,13 @@ def auto(
         return machine.run(
             data.absolute(),
             processes,
-            flags=given,
+            flags=flags,
             others=others,
             file=file,
             say=lambda line: click.echo(f"shardkv auto: {line}", err=True),
         )
     bootstrap = BootstrapOptions(groups=groups, replicas=replicas)
-    with port_conflict_hint(BY_FLAGS):
-        return run(data.absolute(), flags=given, bootstrap=bootstrap, file=file, lifeline=lifeline)
+    return run(data.absolute(), flags=flags, bootstrap=bootstrap, file=file, lifeline=lifeline)
 
 
 SHARDS_MAX = 1024
@@ -251,13 +276,15 @@ Examples:
 @click.option(
     "--groups",
     type=WholeNumber(0, GROUPS_MAX),
-    help="Number of groups. [default: as many as fit without sharing nodes]",
+    envvar="SHARDKV_GROUPS",
+    help="Number of groups (env: SHARDKV_GROUPS). [default: as many as fit without sharing nodes]",
 )
 @click.option(
     "--replicas",
     type=WholeNumber(1, REPLICAS_MAX),
-    help=f"Replication factor (voters per group). [default: {REPLICAS_DEFAULT}, or --nodes "
-    "if that is smaller]",
+    envvar="SHARDKV_REPLICAS",
+    help="Replication factor, or voters per group (env: SHARDKV_REPLICAS). [default: "
+    f"{REPLICAS_DEFAULT}, or --nodes if that is smaller]",
 )
 @click.option(
     "--shards",
@@ -276,7 +303,7 @@ Examples:
     default=Path("data"),
     help="The cluster's data directory. [default: ./data]",
 )
-@click.option("--config", "file", type=PathType(), help="Configuration file for all nodes.")
+@config_option("Configuration file for all nodes.")
 @click.option("--redis", is_flag=True, help="Also run a Redis gateway on the base port + 3.")
 @click.option(
     "--hinted-handoff-prefixes",
@@ -307,11 +334,13 @@ def up(
     find the cluster without it.
 
     A node that exits is not restarted; the command to restart it is printed instead. A node that
-    you already started manually is part of the cluster but is not stopped with the others.
+    you already started manually is part of the cluster but is not stopped with the others. Nodes
+    that joined later are not started, and neither are nodes that `ctl forget` has removed.
     """
-    expected = None if file is None else check_for_all(file)
     given = {name: text for name, text in flags.items() if text is not None}
-    sources.load(flags={"node": "n1", **given})  # Rejects invalid or conflicting prefixes.
+    if shards is not None:
+        given["shards"] = str(shards)
+    shards = check_for_all(file, sources.environment(), given)
     prefixes = given.get("hinted_handoff_prefixes", given.get("keep_writes"))
     with location_check.unusable(data):
         is_new = not (data / datadir_cluster_file.NAME).exists()
@@ -322,7 +351,7 @@ def up(
         nodes=nodes,
         groups=groups,
         replicas=replicas,
-        shards=expected if shards is None else shards,
+        shards=shards,
         base_port=base_port,
         config=None if file is None else file.absolute(),
         keep_writes=tuple(prefixes.split(",")) if prefixes else (),

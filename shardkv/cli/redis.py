@@ -4,6 +4,7 @@ import textwrap
 from typing import Final
 
 import click
+from click.core import ParameterSource
 
 from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.request import Request, cluster_options_with_timeout
@@ -90,6 +91,11 @@ def redis(
         )
     if listen_tls and (files is None or files.certificate is None):
         raise ConfigError("--listen-tls requires --tls-cert, --tls-key and --tls-ca")
+    source = click.get_current_context().get_parameter_source("tls_client_auth")
+    if tls_client_auth and source is ParameterSource.COMMANDLINE and not listen_tls:
+        raise ConfigError(
+            "--tls-client-auth requires --listen-tls: without TLS, clients have no certificates"
+        )
     if not (listen_tls or insecure_listen or values.is_loopback(host)):
         raise ConfigError(
             f"--listen {listen} would expose unencrypted traffic to other machines; use a "

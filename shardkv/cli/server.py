@@ -6,22 +6,27 @@ accepts hinted writes while the quorum is unavailable. The effect of these flags
 startup.
 """
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 import click
+from click.core import ParameterSource
 
 from raft.errors import DataUnusable
 from shardkv.admin.cluster_init import REPLICAS_DEFAULT, REPLICAS_MAX
+from shardkv.cli.nodes import config_option, groups_option, processes_option, run_auto
 from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.request import PathType, WholeNumber, short
 from shardkv.client_environment import parse_endpoints
 from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.process.standard_streams import make_streams_nonblocking
 from shardkv.settings import sources, values
-from shardkv.settings.table import ConfigError, names_of
+from shardkv.settings.sources import RawValue
+from shardkv.settings.table import ConfigError
 
 ADDRESS_DEFAULT: Final = "localhost:8080"
+DATA_DEFAULT: Final = Path("data")
 PORTS_BESIDE: Final = {"peer": 10_000, "http": 20_000}
 """Offsets of the peer and HTTP ports from the client port.
 
@@ -47,30 +52,32 @@ Example with three nodes on this machine, each in its own terminal:
 )
 @click.option(
     "--address",
-    default=ADDRESS_DEFAULT,
-    show_default=True,
     metavar="HOST:PORT",
     help="Address advertised to clients and other nodes. The peer port is this port + "
     "10000, and the HTTP port is this port + 20000, unless SHARDKV_PEER or "
-    "SHARDKV_HTTP is set.",
+    f"SHARDKV_HTTP is set. [default: the `client` setting, or {ADDRESS_DEFAULT}]",
 )
 @click.option(
     "--data-dir",
     type=PathType(),
-    default=Path("data"),
-    help="The node's data directory, created on first start. [default: ./data]",
+    envvar="SHARDKV_DATA",
+    default=DATA_DEFAULT,
+    help="The node's data directory, created on first start (env: SHARDKV_DATA). [default: ./data]",
 )
 @click.option(
     "--seed-nodes",
     metavar="HOST:PORT,...",
-    help="Nodes of the cluster to join. If omitted, the node bootstraps a new cluster.",
+    help="Nodes of the cluster to join. Without this flag or the `seeds` setting, the node "
+    "bootstraps a new cluster.",
 )
 @click.option(
     "--replicas",
     type=WholeNumber(1, REPLICAS_MAX),
+    envvar="SHARDKV_REPLICAS",
     default=REPLICAS_DEFAULT,
     show_default=True,
-    help="Replication factor N of a new cluster; replicas are added as nodes join.",
+    help="Replication factor N of a new cluster; replicas are added as nodes join (env: "
+    "SHARDKV_REPLICAS).",
 )
 @click.option(
     "--read-quorum",
@@ -91,34 +98,52 @@ Example with three nodes on this machine, each in its own terminal:
     help="Accepted for compatibility and ignored. Keys are hashed to shards "
     "(SHARDKV_SHARDS), which are spread evenly over the nodes.",
 )
+@config_option("Configuration file, which nodes can share. [default: DIR/node.yaml]")
+@groups_option
+@processes_option
 def server(
     node_id: str,
-    address: str,
+    address: str | None,
     data_dir: Path,
     seed_nodes: str | None,
     replicas: int,
     read_quorum: int | None,
     write_quorum: int | None,
     virtual_nodes: int | None,
+    file: Path | None,
+    groups: int | None,
+    processes: int,
 ) -> int:
     """Run a node with the flags of a Dynamo-style store.
 
     This is `shardkv auto` with different flag names. Flags can have one or two dashes. All other
-    settings of `auto` are read from the environment.
+    settings of `auto` are read from the environment and the configuration file.
     """
-    place = own_addresses(address)
+    flags = {"node": node_id}
+    if seed_nodes:
+        flags["seeds"] = ",".join(parse_endpoints(seed_nodes, "--seed-nodes"))
+    given = sources.collect(environment=sources.environment(), file=file)
+    place = own_addresses(address, given)
+    address = place["client"]
+    flags |= place
+    # This command's own defaults apply only to settings that no source gives.
+    if "seeds" not in flags:
+        flags["seeds"] = (given["seeds"].joined if "seeds" in given else "") or address
+    if read_quorum == write_quorum == 1 and KEEPS not in given:
+        flags[KEEPS] = values.EVERY_KEY
     notes = quorum_notes(replicas, read_quorum, write_quorum)
     if virtual_nodes is not None:
         notes.append(
             "--virtual-nodes is ignored: keys are hashed to shards, which are spread evenly "
             "over the nodes"
         )
-    seeds = (address,) if not seed_nodes else parse_endpoints(seed_nodes, "--seed-nodes")
+    seeds = flags["seeds"].split(",")
     if address not in seeds:
         notes.append(
             f"joining the cluster at {', '.join(seeds)}; to bootstrap a new cluster, omit "
-            "--seed-nodes"
+            "--seed-nodes and the `seeds` setting"
         )
+    _check_no_default_node(data_dir)
     location_check.check(data_dir, new=not node_directory.exists(data_dir))
     if (data_dir / cluster_file.NAME).exists() and not node_directory.exists(data_dir):
         raise DataUnusable(
@@ -126,51 +151,57 @@ def server(
             "directory with --data-dir=NEW_DIRECTORY"
         )
 
-    from shardkv.process.auto import (  # This import is slow, so validate the arguments first.
-        BootstrapOptions,
-        run,
-    )
-
     make_streams_nonblocking()
     at = "" if values.is_off(place["http"]) else f", web UI at http://{place['http']}/"
     for line in (f"clients at {address}{at}, data and log in {short(str(data_dir))}", *notes):
         click.echo(f"{node_id}: {line}", err=True)
-    flags = {"node": node_id, "seeds": ",".join(seeds), **place}
-    is_set = any(sources.variable(name) in sources.environment() for name in names_of(KEEPS))
-    if read_quorum == write_quorum == 1 and not is_set:
-        flags[KEEPS] = values.EVERY_KEY
     with port_conflict_hint("with --address"):
-        return run(
-            data_dir.absolute(),
-            flags=flags,
-            bootstrap=BootstrapOptions(groups=None, replicas=replicas),
+        return run_auto(
+            data_dir, flags, file, groups=groups, replicas=replicas, processes=processes
         )
 
 
-def own_addresses(client: str) -> dict[str, str]:
-    """Return a node's client, peer and HTTP addresses. The environment can override the last two.
+def _check_no_default_node(data_dir: Path) -> None:
+    """Raise `ConfigError` if `SHARDKV_DATA` would start an empty node instead of that in ./data."""
+    source = click.get_current_context().get_parameter_source("data_dir")
+    is_new = source is ParameterSource.ENVIRONMENT and not node_directory.exists(data_dir)
+    if is_new and node_directory.exists(DATA_DEFAULT):
+        raise ConfigError(
+            f"SHARDKV_DATA names {data_dir}, which has no node, but ./{DATA_DEFAULT} has one; "
+            "choose the directory with --data-dir"
+        )
+
+
+def own_addresses(address: str | None, given: Mapping[str, RawValue]) -> dict[str, str]:
+    """Return a node's client, peer and HTTP addresses.
+
+    Args:
+        address: The value of `--address`, if any.
+        given: The settings in the environment and the configuration file.
 
     Raises:
         ConfigError: The address is invalid, or its port is too high to derive the others.
     """
+    client, where = ADDRESS_DEFAULT if address is None else address, "--address"
+    if address is None and "client" in given:
+        client, where = given["client"].joined, given["client"].where
     try:
         host, _, port = values.address(client).rpartition(":")
     except ValueError as error:
-        raise ConfigError(f"--address {error}") from error
+        raise ConfigError(f"{where} {error}") from error
     if host in EVERYWHERE:
         raise ConfigError(
-            f"--address {client}: other nodes need a routable host name or address; to listen "
+            f"{where} {client}: other nodes need a routable host name or address; to listen "
             f"on all interfaces, set {sources.variable('listen_host')}={host}"
         )
-    found, given = {"client": client}, sources.environment()
+    found = {"client": client}
     for key, further in PORTS_BESIDE.items():
-        own = given.get(sources.variable(key))
-        if own is None and int(port) + further > PORT_MAX:
+        if key not in given and int(port) + further > PORT_MAX:
             raise ConfigError(
-                f"--address {client}: a port above {PORT_MAX - further} requires "
+                f"{where} {client}: a port above {PORT_MAX - further} requires "
                 f"{sources.variable(key)} to be set"
             )
-        found[key] = own if own is not None else f"{host}:{int(port) + further}"
+        found[key] = given[key].joined if key in given else f"{host}:{int(port) + further}"
     return found
 
 

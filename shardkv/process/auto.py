@@ -17,6 +17,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Final
@@ -142,7 +143,7 @@ def run(
                 return 0
             restore_sigterm()  # Closing the event loop removed its signal handlers.
         leads = settings.config.client == settings.config.seeds[0]
-        beside = _Bootstrapper(settings.config, directory, bootstrap).work if leads else None
+        beside = partial(_bootstrap, directory, bootstrap) if leads else None
         return run_node(directory, flags=given, file=file, lifeline=lifeline, beside=beside)
     finally:
         os.close(lock)
@@ -450,6 +451,11 @@ class _UninitializedNode:
 
 async def _nothing() -> None:
     pass
+
+
+async def _bootstrap(directory: Path, options: BootstrapOptions, settings: NodeConfig) -> None:
+    """Bootstrap the cluster with the running node's settings, which include its `node.yaml`."""
+    await _Bootstrapper(settings, directory, options).work()
 
 
 class _Bootstrapper:

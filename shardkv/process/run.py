@@ -25,6 +25,7 @@ from shardkv.process import logs, restored
 from shardkv.process.checks import check_identity, check_resources
 from shardkv.process.node import Node
 from shardkv.settings import sources
+from shardkv.settings.shared import check_replaced
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import ConfigError, NodeConfig
 
@@ -39,7 +40,7 @@ A node allocates hundreds of tuples per frame but creates few reference cycles. 
 default of 700, collection took a fifteenth of an idle node's time.
 """
 
-Beside = Callable[[], Awaitable[None]]
+Beside = Callable[[NodeConfig], Awaitable[None]]
 
 
 def run(
@@ -56,7 +57,7 @@ def run(
         flags: The settings given on the command line.
         file: A settings file to use instead of the directory's `node.yaml`.
         lifeline: The read end of a pipe held by the parent. The node stops when the pipe closes.
-        beside: A background task to start once the node is running.
+        beside: A background task to start, with the node's settings, once the node is running.
 
     Raises:
         DataUnusable, DataInUse, ConfigError, CannotListen: The node failed to start.
@@ -64,12 +65,7 @@ def run(
     lock = node_directory.NodeLock(directory)
     try:
         identity = node_directory.identity(directory)
-        settings = sources.load(
-            flags=flags,
-            environment=sources.environment(),
-            file=file if file is not None else directory / node_directory.SETTINGS_FILE,
-            fallback=restored.inherited_settings(directory),
-        )
+        settings = load_settings(directory, flags, file)
         check_identity(directory, settings.config, identity)
         if (nshards := shard_count.remembered(directory)) is not None:
             shard_count.check(directory, settings, nshards)
@@ -79,10 +75,26 @@ def run(
             _say_where(directory, settings.config)
         if restored.must_complete_restore(directory, is_child=lifeline is not None):
             # A restored cluster is already bootstrapped, so this replaces the bootstrap task.
-            beside = partial(restored.replicate, directory, settings.config)
+            beside = partial(restored.replicate, directory)
         return _run_logged(directory, settings, identity, lifeline, beside)
     finally:
         lock.release()
+
+
+def load_settings(directory: Path, flags: Mapping[str, str], file: Path | None) -> Settings:
+    """Return the settings of the node in a directory. Every command's nodes start with these.
+
+    Raises:
+        ConfigError: A setting is invalid, or one that restricts access would be ignored.
+    """
+    own = directory / node_directory.SETTINGS_FILE
+    settings = sources.load(
+        flags=flags,
+        environment=sources.environment(),
+        file=file or own,
+        fallback=restored.inherited_settings(directory),
+    )
+    return settings if file is None else check_replaced(own, file, settings)
 
 
 def _run_logged(
@@ -165,7 +177,7 @@ async def _live(
         if not stopping.done():
             log.info("running", extra={"client": settings.config.client})
             tune_garbage_collector()
-            async with _beside(beside):
+            async with _beside(beside, settings.config):
                 await stopping
         why = stopping.result()  # Raises the error passed to `end`, if any.
         log.info("stopping", extra={"by": why})
@@ -192,7 +204,7 @@ async def _live(
 
 
 @asynccontextmanager
-async def _beside(work: Beside | None) -> AsyncIterator[None]:
+async def _beside(work: Beside | None, config: NodeConfig) -> AsyncIterator[None]:
     """Run `work` in the background during the block. A failure is only logged."""
     if work is None:
         yield
@@ -200,7 +212,7 @@ async def _beside(work: Beside | None) -> AsyncIterator[None]:
 
     async def told() -> None:
         try:
-            await work()
+            await work(config)
         except Exception:
             log.exception("the background bootstrap or restore task failed")
 

@@ -1,4 +1,4 @@
-"""Support for `--config FILE`, a configuration file shared by any number of nodes.
+"""Support for `--config FILE` and `SHARDKV_CONFIG`, a file shared by any number of nodes.
 
 The file is typically an edited copy of `config.example.yaml`. Per-node settings (name, addresses,
 seeds and shard count) come from each node's own `node.yaml` unless the shared file sets them. An
@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from shardkv.settings import sources
-from shardkv.settings.sources import RawValue, variable
+from shardkv.settings.sources import Settings, variable
 from shardkv.settings.table import ConfigError
 from shardkv.util.output_files import is_stream
 
@@ -20,6 +20,14 @@ OF_ONE: Final = ("client", "peer", "http", "seeds")
 """Per-node settings that several nodes on one machine cannot share."""
 IN_ENVIRONMENT: Final = ("tls_cert", "tls_key", "tls_ca")
 """Settings that `up` itself also needs, and reads from the environment."""
+ACCESS_CONTROLS: Final = (
+    *IN_ENVIRONMENT,
+    "admin_password_file",
+    "http_actions",
+    "node_secret_file",
+    "rights_age_max_seconds",
+)
+"""Settings without which a node could be more exposed than its operator intended."""
 
 
 def own_settings(own: Path, shared: Path, environment: Mapping[str, str]) -> dict[str, str]:
@@ -35,7 +43,7 @@ def own_settings(own: Path, shared: Path, environment: Mapping[str, str]) -> dic
     mine, theirs = sources.read_file(own), sources.read_file(shared)
     keys = ["node", *(key for key in OWN if key not in theirs)]
     return {
-        key: _text(mine[key]) for key in keys if key in mine and variable(key) not in environment
+        key: mine[key].joined for key in keys if key in mine and variable(key) not in environment
     }
 
 
@@ -43,39 +51,73 @@ def addresses(shared: Path, environment: Mapping[str, str]) -> dict[str, str]:
     """Return the addresses in `shared` that the environment does not set. Raises ConfigError."""
     given = sources.read_file(shared)
     keys = [key for key in OF_ONE if key in given and variable(key) not in environment]
-    return {key: _text(given[key]) for key in keys}
+    return {key: given[key].joined for key in keys}
 
 
-def check_for_all(shared: Path) -> int | None:
-    """Check that several nodes on one machine can share a configuration file.
+def check_for_all(
+    shared: Path | None,
+    environment: Mapping[str, str] | None = None,
+    flags: Mapping[str, str] | None = None,
+) -> int | None:
+    """Check that the settings can apply to every node of a cluster on this machine.
+
+    Args:
+        flags: The settings on the command line. They are stored with the new cluster.
 
     Returns:
-        The file's shard count, or None if it does not set one.
+        The shard count, or None if no source sets one.
 
     Raises:
-        ConfigError: The file is invalid or contains a per-node setting.
+        ConfigError: A setting is invalid, is specific to one node, or would not take effect.
     """
-    if is_stream(shared):
+    if shared is not None and is_stream(shared):
         raise ConfigError(
             f"{shared}: the configuration must be a regular file, because every node reads it "
             "on every start"
         )
-    given = sources.read_file(shared)
-    for key in OF_ONE:
-        if key in given:
-            raise ConfigError(
-                f"{given[key].where} is a per-node setting, but `up` runs several nodes; "
-                "remove it and choose the ports with --base-port"
-            )
+    in_file = sources.collect(file=shared)
+    in_environment = sources.collect(environment=environment)
+    # The example file names a node, and clients read SHARDKV_SEEDS, so those two are allowed.
+    for given, keys in ((in_file, OF_ONE), (in_environment, ("node", "client", "peer", "http"))):
+        for key in keys:
+            if key in given:
+                raise ConfigError(
+                    f"{given[key].where} is a per-node setting, but `up` runs several nodes; "
+                    "remove it and choose the ports with --base-port"
+                )
     for key in IN_ENVIRONMENT:
-        if key in given:
+        if key in in_file:
             raise ConfigError(
-                f"{given[key].where}: `up` itself also needs this setting; remove it from the "
+                f"{in_file[key].where}: `up` itself also needs this setting; remove it from the "
                 f"file and set {variable(key)}"
             )
-    found = sources.load(flags={"node": "n1"}, file=shared).config
-    return found.shards if "shards" in given else None
+    settings = sources.load(
+        flags={"node": "n1", **(flags or {})}, environment=environment, file=shared
+    )
+    # These two are stored in each node.yaml, which the nodes' other sources would override.
+    for key, given in (("shards", in_file), ("keep_writes", in_file | in_environment)):
+        if key in given and not sources.gives(given[key], key, settings.config):
+            raise ConfigError(
+                f"{given[key].where} conflicts with the value in the {settings.origins[key]}; "
+                "remove one of them"
+            )
+    return None if settings.origins["shards"] == "default" else settings.config.shards
 
 
-def _text(given: RawValue) -> str:
-    return given.text if isinstance(given.text, str) else ",".join(given.text)
+def check_replaced(own: Path, shared: Path, settings: Settings) -> Settings:
+    """Return the settings with a warning for each value in `own` that `shared` has displaced.
+
+    Raises:
+        ConfigError: One of these values restricts access to the node.
+    """
+    warnings = []
+    for key, given in (sources.read_file(own) if own.exists() else {}).items():
+        if key in OWN or settings.origins[key] != "default":
+            continue
+        if sources.gives(given, key, settings.config):
+            continue
+        problem = f"{given.where} has no effect, because {shared} is read instead of that file"
+        if key in ACCESS_CONTROLS:
+            raise ConfigError(f"{problem}; move the setting there, or set {variable(key)}")
+        warnings.append(problem)
+    return settings._replace(warnings=(*settings.warnings, *warnings))

@@ -52,6 +52,11 @@ class RawValue(NamedTuple):
     where: str  # for messages: "--client", "SHARDKV_CLIENT", "node.yaml line 3"
     origin: str
 
+    @property
+    def joined(self) -> str:
+        """The value as a flag would give it, with commas between the items of a list."""
+        return self.text if isinstance(self.text, str) else ",".join(self.text)
+
 
 def load(
     *,
@@ -71,9 +76,32 @@ def load(
     Raises:
         ConfigError: The first invalid setting, with its location and the rule that it violates.
     """
-    given = dict(fallback or {})
-    if file is not None:
-        given |= read_file(file)
+    given = dict(fallback or {}) | collect(flags=flags, environment=environment, file=file)
+    values = {key: _read(TABLE[key], one) for key, one in given.items()}
+    missing = [key for key, row in TABLE.items() if row.required and key not in values]
+    if missing:
+        place = f"{file}" if file is not None else "the settings"
+        raise ConfigError(f"{place}: missing required key {', '.join(missing)}")
+    config = NodeConfig(**values)
+    warnings = [*config.check(), *_mistyped(environment or {})]
+    origins = {key: given[key].origin if key in given else "default" for key in TABLE}
+    return Settings(config, origins, tuple(warnings))
+
+
+def collect(
+    *,
+    flags: Mapping[str, str] | None = None,
+    environment: Mapping[str, str] | None = None,
+    file: Path | None = None,
+) -> dict[str, RawValue]:
+    """Return the unparsed value of each setting that a source gives, with `load`'s precedence.
+
+    A command that has defaults of its own uses this to apply them only to the other settings.
+
+    Raises:
+        ConfigError: The file is invalid, or a source gives two values for one setting.
+    """
+    given = {} if file is None else read_file(file)
     given |= _by_key(
         {
             name: RawValue(environment[variable(name)], variable(name), "environment")
@@ -84,15 +112,7 @@ def load(
     given |= _by_key(
         {name: RawValue(text, flag(name), "flag") for name, text in (flags or {}).items()}
     )
-    values = {key: _read(TABLE[key], one) for key, one in given.items()}
-    missing = [key for key, row in TABLE.items() if row.required and key not in values]
-    if missing:
-        place = f"{file}" if file is not None else "the settings"
-        raise ConfigError(f"{place}: missing required key {', '.join(missing)}")
-    config = NodeConfig(**values)
-    warnings = [*config.check(), *_mistyped(environment or {})]
-    origins = {key: given[key].origin if key in given else "default" for key in TABLE}
-    return Settings(config, origins, tuple(warnings))
+    return given
 
 
 def _by_key(named: Mapping[str, RawValue]) -> dict[str, RawValue]:
@@ -113,8 +133,16 @@ def _by_key(named: Mapping[str, RawValue]) -> dict[str, RawValue]:
     return given
 
 
+def gives(given: RawValue, key: str, config: NodeConfig) -> bool:
+    """Return whether `given` is the value that a setting has in `config`. Raises ConfigError."""
+    return _is_same(TABLE[key], _read(TABLE[key], given), getattr(config, key))
+
+
 def _same_value(key: Key, first: RawValue, second: RawValue) -> bool:
-    one, other = _read(key, first), _read(key, second)
+    return _is_same(key, _read(key, first), _read(key, second))
+
+
+def _is_same(key: Key, one: Any, other: Any) -> bool:
     return set(one) == set(other) if key.kind.many else bool(one == other)
 
 
@@ -138,10 +166,9 @@ def _read(key: Key, given: RawValue) -> Any:
     try:
         return key.read(given.text)
     except ValueError as error:
-        text = given.text if isinstance(given.text, str) else ",".join(given.text)
         if key.kind is SECRET_FILE:  # the text may be the secret itself
             raise ConfigError(f"{given.where}: the path {error}") from None
-        raise ConfigError(f"{given.where}: {quote_value(text)} {error}") from error
+        raise ConfigError(f"{given.where}: {quote_value(given.joined)} {error}") from error
 
 
 def read_file(file: Path) -> dict[str, RawValue]:
@@ -179,8 +206,8 @@ def example() -> str:
         "# precedence is: flag, environment variable (SHARDKV_ plus the key), file, default.",
         "# `shardkv auto` accepts all of these flags. `shardkv node` accepts all except --node and",
         "# --shards, which are fixed when the data directory is created.",
-        "# All nodes can share an edited copy of this file: pass it to `shardkv node`, `auto` or",
-        "# `up` with --config. Each node keeps its own name and addresses.",
+        "# All nodes can share an edited copy of this file: pass it to `shardkv node`, `auto`,",
+        "# `server` or `up` with --config or SHARDKV_CONFIG. Nodes keep their names and addresses.",
         "",
     ]
     for key, row in TABLE.items():

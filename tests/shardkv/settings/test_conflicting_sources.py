@@ -1,0 +1,60 @@
+"""Tests that a command refuses to start if one source of settings would defeat another."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from shardkv.cli.main import run
+from shardkv.process.run import load_settings
+from shardkv.settings.table import ConfigError
+
+
+@pytest.fixture(autouse=True)
+def isolated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in [name for name in os.environ if name.startswith("SHARDKV_")]:
+        monkeypatch.delenv(name)
+
+
+def test_a_shared_file_does_not_silently_replace_the_settings_of_a_node(tmp_path: Path) -> None:
+    own, shared = tmp_path / "node.yaml", tmp_path / "shared.yaml"
+    own.write_text("node: n1\nhttp_actions: off\nlog_files: 9\nheal: true\nshards: 8\n")
+    shared.write_text("node: n1\n")
+
+    with pytest.raises(ConfigError, match="line 2: http_actions has no effect"):
+        load_settings(tmp_path, {}, shared)
+    (warning,) = load_settings(tmp_path, {"http_actions": "off"}, shared).warnings
+    assert "line 3: log_files has no effect" in warning
+
+
+@pytest.mark.parametrize(
+    ("line", "flag"),
+    [("shards: 16", "--shards=8"), ("keep_writes: '*'", "--hinted-handoff-prefixes=cart/")],
+)
+def test_up_refuses_a_flag_that_the_file_would_override(
+    line: str, flag: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path("shared.yaml").write_text(line)
+
+    assert run(["up", "--config=shared.yaml", flag]) == 2
+    assert "conflicts with the value in the flag" in capsys.readouterr().err
+    assert not Path("data").exists()
+
+
+def test_server_does_not_abandon_its_node_for_an_empty_directory(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path("data").mkdir()
+    Path("data/node.yaml").write_text("node: n1\n")
+    monkeypatch.setenv("SHARDKV_DATA", "elsewhere")
+
+    assert run(["server", "--node-id=n1"]) == 2
+    assert "choose the directory with --data-dir" in capsys.readouterr().err
+
+
+def test_the_gateway_refuses_client_certificates_without_tls(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    assert run(["redis", "--tls-client-auth"]) == 2
+    assert "--tls-client-auth requires --listen-tls" in capsys.readouterr().err
