@@ -448,14 +448,13 @@ def xreadgroup(rows: Rows, args: Args) -> Reply:
     check_steps(ENTRY_STEPS * sum(counts))
     for key, stream, group, after in requested:
         if after is not None:
-            found.append((key, _history(stream, wanted, after)))
+            found.append((key, _redeliver(rows, stream, wanted, after)))
         elif entries := stream.after(group.last, wanted.count):
             _deliver(rows, stream, group, wanted, [id for id, _ in entries])
-            rows.keep(key, stream)
             found.append((key, _entries_reply(entries)))
-        if found and found[-1][0] == key and wanted.consumer not in group.consumers:
-            stream.do("XCONSUMER", wanted.group, wanted.consumer, _ms(rows))
-            rows.keep(key, stream)
+        else:
+            continue
+        rows.keep(key, stream)
     return found or NULL_ARRAY
 
 
@@ -468,10 +467,21 @@ def _deliverable(stream: Stream, group: Group, wanted: ReadOptions, after: Id | 
     return 0 if group.last >= stream.last else len(stream) - stream.between(group.last, LAST)[0]
 
 
-def _history(stream: Stream, wanted: ReadOptions, after: Id) -> list[Reply]:
-    """Return the consumer's pending entries. A deleted entry has no fields."""
+def _redeliver(rows: Rows, stream: Stream, wanted: ReadOptions, after: Id) -> list[Reply]:
+    """Return the consumer's pending entries, and record another delivery of each.
+
+    A deleted entry has no fields, and does not count as delivered.
+    """
     pending = stream.pending(wanted.group, wanted.consumer, next_id(after), wanted.count)
     entries = stream.entries.find([id for id, _ in pending])
+    by_count: dict[int, list[bytes]] = {}
+    for id, each in pending:
+        if id in entries:
+            by_count.setdefault(each.times + 1, []).append(text_of(id))
+    now = _ms(rows)
+    stream.do("XCONSUMER", wanted.group, wanted.consumer, now)
+    for times, texts in by_count.items():
+        stream.do("XCLAIM", wanted.group, wanted.consumer, now, times, *texts)
     return [[text_of(id), list(entries[id]) if id in entries else NULL_ARRAY] for id, _ in pending]
 
 
@@ -732,9 +742,11 @@ def xclaim(rows: Rows, args: Args) -> Reply:
             continue
         if pending and now - pending.since < idle:
             continue
-        had = pending.times if pending else 0
+        had = pending.times if pending else 1  # As in Redis, FORCE itself counts as a delivery.
         count = had + (b"JUSTID" not in options) if times is None else times
-        _claim(stream, group, name, consumer, id, since, count)
+        if not claimed:
+            stream.do("XCONSUMER", name, consumer, now)
+        stream.do("XCLAIM", name, consumer, since, count, text_of(id))
         claimed.append(id)
     if stream.effects:
         rows.keep(key, stream)
@@ -742,14 +754,6 @@ def xclaim(rows: Rows, args: Args) -> Reply:
     if b"JUSTID" in options:
         return [text_of(id) for id in claimed]
     return _entries_reply([(id, entries[id]) for id in claimed])
-
-
-def _claim(
-    stream: Stream, group: Group, name: bytes, consumer: bytes, id: Id, since: int, times: int
-) -> None:
-    if consumer not in group.consumers:
-        stream.do("XCONSUMER", name, consumer, since)
-    stream.do("XCLAIM", name, consumer, since, times, text_of(id))
 
 
 def xautoclaim(rows: Rows, args: Args) -> Reply:
@@ -768,7 +772,7 @@ def xautoclaim(rows: Rows, args: Args) -> Reply:
             only_ids = True
         else:
             raise ErrorReply(SYNTAX)
-    stream, group = _existing(rows, key, name)
+    stream, _ = _existing(rows, key, name)
     now = _ms(rows)
     claimed: list[Id] = []
     gone: list[bytes] = []
@@ -782,7 +786,9 @@ def xautoclaim(rows: Rows, args: Args) -> Reply:
             stream.do("XACK", name, text_of(id))
             gone.append(text_of(id))
         elif now - pending.since >= idle:
-            _claim(stream, group, name, consumer, id, now, pending.times + (not only_ids))
+            if not claimed:
+                stream.do("XCONSUMER", name, consumer, now)
+            stream.do("XCLAIM", name, consumer, now, pending.times + (not only_ids), text_of(id))
             claimed.append(id)
     if claimed or gone:
         rows.keep(key, stream)
