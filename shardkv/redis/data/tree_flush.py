@@ -14,13 +14,22 @@ from typing import Final
 
 from msgpack import Packer, packb
 
-from shardkv.limits import KIB
+from shardkv.limits import KIB, VALUE_BYTES_MAX
+from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.segments import encode_segment
 from shardkv.redis.data.tree import Branch, Child, Key, Leaf, Node, Tree, fingerprint
+from shardkv.redis.data.values import HEAD_BYTES_MAX
 
 ROOT_BYTES: Final = 4 * KIB
 """Maximum size of a root's items or pending changes. Every commit rewrites the root."""
 ROOT_CHILDREN: Final = 8
+ROOT_SEPARATOR_BYTES: Final = 64 * KIB
+"""Maximum total size of a root's separators, unless it has only two."""
+SHARED_PREFIX_BYTES: Final = 220 * KIB
+"""Keys can always share a prefix of this length, because no node gets more than four such bounds.
+
+A separator is as long as the prefix that its two neighboring keys share.
+"""
 LEAF_BYTES: Final = 16 * KIB
 LEAF_ITEMS: Final = 256
 BRANCH_BYTES: Final = 128 * KIB
@@ -29,13 +38,21 @@ BRANCH_PENDING_BYTES: Final = 32 * KIB
 """Maximum size of the pending changes of all children of a branch."""
 CHILD_PENDING_BYTES: Final = 8 * KIB
 """Maximum size of one child's pending changes, which are applied whenever it is opened."""
+PREFIX_TOO_LONG: Final = (
+    "ERR value too long: its index is full, because members or consumer names share a prefix of "
+    f"more than {SHARED_PREFIX_BYTES // KIB} KiB; put the part that differs first"
+)
 
 Store = Callable[[bytes], int]
 """Adds a segment with this content to the commit, and returns its number."""
 
 
 def flush(tree: Tree, store: Store) -> None:
-    """Move whatever does not fit into the root to new segments."""
+    """Move whatever does not fit into the root to new segments.
+
+    Raises:
+        ErrorReply: A branch is too long, because keys share more than `SHARED_PREFIX_BYTES`.
+    """
     _open_heaviest(tree)
     root = tree.root
     while isinstance(root, Branch) and len(live := [c for c in root.children if c.count]) <= 1:
@@ -49,6 +66,8 @@ def flush(tree: Tree, store: Store) -> None:
     writer.write_children(root)
     while _root_fill(root) > 1:
         root = Branch(root.height + 1, writer.split(root, None))
+    if isinstance(root, Branch) and _bounds_bytes(root) > HEAD_BYTES_MAX:
+        raise ErrorReply(PREFIX_TOO_LONG)
     tree.root = root
 
 
@@ -107,8 +126,15 @@ def _fill(node: Node) -> float:
 def _root_fill(node: Node) -> float:
     """Return the node's size as a fraction of a full root."""
     if isinstance(node, Branch):
-        return len(node.children) / ROOT_CHILDREN
+        count = len(node.children)
+        # The cap leaves room for two separators of any length, so that splitting makes progress.
+        fill = min(_bounds_bytes(node) / ROOT_SEPARATOR_BYTES, (count - 1) / 2)
+        return max(count / ROOT_CHILDREN, fill)
     return _fill(node) * LEAF_BYTES / ROOT_BYTES
+
+
+def _bounds_bytes(branch: Branch) -> int:
+    return len(packb([child.low for child in branch.children]))
 
 
 class _Writer:
@@ -160,6 +186,8 @@ class _Writer:
         ]
 
     def _child(self, node: Node, low: Key) -> Child:
+        if isinstance(node, Branch) and _bounds_bytes(node) > VALUE_BYTES_MAX:
+            raise ErrorReply(PREFIX_TOO_LONG)
         data = encode_segment(node)
         size, summary = len(data), None
         if isinstance(node, Branch):

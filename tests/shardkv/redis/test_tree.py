@@ -130,3 +130,19 @@ def test_keys_with_a_long_common_prefix_do_not_make_an_endless_tree():
 
     assert stored.tree.root.height <= 4
     assert stored.tree.find(keys) == dict.fromkeys(keys, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", [sorted, reversed, list])
+def test_keys_that_share_a_long_prefix_keep_the_tree_shallow(order):
+    prefix, stored = bytes(tree_flush.SHARED_PREFIX_BYTES), Stored()
+    shuffled = Random(1).sample(range(40), 40)
+    for number in order(shuffled if order is list else range(40)):
+        stored.tree.insert([((0.0, prefix + bytes([number])), 1)])
+        stored.commit()
+
+    assert stored.tree.root.height <= 6
+    for number in shuffled:
+        stored.tree.delete([(0.0, prefix + bytes([number]))])
+        stored.commit()
+    assert len(stored.tree) == 0
