@@ -64,6 +64,16 @@ def _add_selection(verb: argparse.ArgumentParser, part: str | None) -> None:
     )
 
 
+def _add_timeout(verb: argparse.ArgumentParser) -> None:
+    verb.add_argument(
+        "--timeout",
+        type=_at_least_1,
+        metavar="SECONDS",
+        help="limit on the real time of each run (default: 120); the limits on simulated time "
+        "do not change",
+    )
+
+
 def parser() -> argparse.ArgumentParser:
     whole = argparse.ArgumentParser(
         prog="python -m labs",
@@ -99,6 +109,7 @@ def parser() -> argparse.ArgumentParser:
     verb.add_argument(
         "--real-time", action="store_true", help="run in real time instead of virtual time"
     )
+    _add_timeout(verb)
     verb.add_argument(
         "--traceback", action="store_true", help="show the full traceback of a failure"
     )
@@ -116,6 +127,7 @@ def parser() -> argparse.ArgumentParser:
     verb.add_argument(
         "--jobs", type=_at_least_1, default=1, help="number of parallel processes (default: 1)"
     )
+    _add_timeout(verb)
     verb.set_defaults(call=_verb("write_table"))
 
     verb = verbs.add_parser(

@@ -36,6 +36,8 @@ class RunOptions:
     place: str | None = None
     """The directory of the tests that apply to the implementation, or None for the whole part."""
     real_time: bool = False
+    timeout: int | None = None
+    """The limit on each run's real time in seconds, or None for the default in `pyproject.toml`."""
     page: str | None = None
     """Where to write the visualization even if the run passes. If None, only failures write one."""
 
@@ -130,7 +132,8 @@ def replay(ran: RunResult, choice: RunOptions, seed: str | None) -> str:
             statistics takes precedence.
     """
     seed = seed if ran.figures is None else ran.figures.seed
-    return replay_command.command(ran.test, seed, choice.implementation, choice.real_time)
+    command = replay_command.command(ran.test, seed, choice.implementation, choice.real_time)
+    return command if choice.timeout is None else f"{command} --timeout {choice.timeout}"
 
 
 def _message_of(report: pytest.TestReport) -> str:
@@ -153,6 +156,8 @@ def run(choice: RunOptions, listener: Listener) -> None:
         options.append(f"--lab-page={choice.page}")
     if choice.seed is not None:
         options.append(f"--lab-seed={choice.seed}")
+    if choice.timeout is not None:
+        options.append(f"--timeout={choice.timeout}")
     if choice.jobs > 1:
         options += ["-n", str(choice.jobs), "--dist", "loadgroup"]
     _pytest(choice, options, _ReportCollector(choice, listener))

@@ -53,6 +53,11 @@ AGREEMENT: Final = Hint(
     "follower's log does not match, and send the new commitIndex in its next message",
     "Raft, section 5.3 and figure 2",
 )
+INDEXES: Final = (
+    "after a success, set matchIndex to the request's prevLogIndex + len(entries) and nextIndex to "
+    "matchIndex + 1; after a rejection, nextIndex must decrease; and a follower must truncate its "
+    "log only at an entry whose term conflicts"
+)
 HINTS: Final = (
     VOTES,
     Hint(
@@ -88,10 +93,22 @@ HINTS: Final = (
         "Raft, figures 2 and 13",
     ),
     Hint(
+        r"RPC storm: server \d+ .* in a retry loop",
+        "the same entries are probably rejected or resent again and again, so check the index "
+        f"bookkeeping: {INDEXES}",
+        "Raft, section 5.3 and figure 2",
+    ),
+    Hint(
+        r"RPC storm: .* in a retry loop",
+        "the client retries as soon as it gets a reply; pause after it has tried every server",
+        "Raft, section 8",
+    ),
+    Hint(
         r"RPC storm",
-        "a rejected RPC is probably retried immediately, and each reply triggers more than "
-        "one new RPC; keep one RPC in flight per peer and leave the rest to the next heartbeat",
-        "Raft, section 5.3",
+        "each reply triggers more than one new RPC. If the same entries are rejected or resent "
+        f"again and again, first check the index bookkeeping: {INDEXES}. Then keep one RPC in "
+        "flight per peer and leave the rest to the next heartbeat",
+        "Raft, section 5.3 and figure 2",
     ),
     Hint(
         r"cannot win an election",
@@ -243,7 +260,11 @@ def describe_error(error: BaseException) -> str:
     if isinstance(error, Stalled):
         return "livelock: a task keeps running without letting virtual time advance"
     if type(error).__name__ == "Failed" and lines[0].startswith("Timeout"):
-        return f"{lines[0]}: virtual time is not advancing, or the run is doing far too much work"
+        return (
+            f"{lines[0].rstrip('.')}: the run reached its limit of real time{_place(error)}. "
+            "If no loop runs without awaiting, the machine may be busy or the run is doing too "
+            "much work; raise the limit with --timeout SECONDS"
+        )
     return f"{type(error).__name__}{_place(error)}{': ' * bool(lines[0])}{lines[0]}"
 
 

@@ -1,4 +1,4 @@
-"""Detection of RPC storms, which would otherwise hit the 2-minute limit with no explanation."""
+"""Detection of RPC storms, which would otherwise hit the real-time limit with no explanation."""
 
 import asyncio
 from collections import Counter
@@ -14,6 +14,8 @@ CALLS_MAX: Final = 1_000
 
 A storm doubles every few milliseconds, so it reaches the limit quickly.
 """
+MULTIPLYING_MIN: Final = CALLS_MAX // 4
+"""With this many calls in flight, a storm is multiplying. With fewer, it is a retry loop."""
 
 
 class StormGuard:
@@ -22,6 +24,7 @@ class StormGuard:
     def __init__(self, network: LabNetwork) -> None:
         self._loop = asyncio.get_running_loop()
         self._window, self._calls = -1, Counter[tuple[Hashable, str]]()
+        self._in_flight = Counter[tuple[Hashable, str]]()
         self._over = False
         network.watches.append(self._called)
 
@@ -33,12 +36,16 @@ class StormGuard:
             self._window = window
             self._calls.clear()
         self._calls[end, method] += 1
+        self._in_flight[end, method] += 1
+        answer.add_done_callback(lambda _: self._in_flight.subtract([(end, method)]))
         if self._calls[end, method] > CALLS_MAX and not self._over:
             self._over = True
             source, _, target = str(end).partition("->")
+            count = self._in_flight[end, method]
+            kind = f"with {count:,} in flight" if count >= MULTIPLYING_MIN else "in a retry loop"
             error = LabFailure(
                 f"RPC storm: {_name(source)} called {method!r} on {_name(target)} "
-                f"{CALLS_MAX:,} times within {WINDOW_SECONDS} s"
+                f"{CALLS_MAX:,} times within {WINDOW_SECONDS} s, {kind}"
             )
             # Raise from the loop, because the caller might catch the error and continue.
             self._loop.call_soon(_throw, error)

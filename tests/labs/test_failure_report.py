@@ -111,6 +111,31 @@ def test_a_storm_of_messages_ends_the_run_at_once_and_says_whose_it_is() -> None
     assert hint is not None and "one RPC in flight" in hint.text
 
 
+@pytest.mark.parametrize(("caller", "advice"), [("1.2", "matchIndex"), ("clerk", "the client")])
+def test_a_storm_of_retries_points_at_their_cause(caller: str, advice: str) -> None:
+    """Each of 50 heartbeats has started a loop that resends its entries as soon as it can."""
+
+    async def main() -> None:
+        network = LabNetwork(Random(1))
+        StormGuard(network)
+        network.add_server(0, LabServer({"append": lambda body: b"no"}))
+        end = network.make_end(f"{caller}->0")
+        network.connect(end.name, 0)
+        network.enable(end.name, True)
+
+        async def resend() -> None:
+            while True:
+                await end.call("append", b"")
+
+        await asyncio.gather(*[resend() for _ in range(50)])
+
+    with pytest.raises(LabFailure) as failure:
+        run_lab(main(), seed="1", test="t")
+
+    hint = failure_report.hint_for(str(failure.value))
+    assert hint is not None and advice in hint.text and "one RPC in flight" not in hint.text
+
+
 def test_every_check_of_the_raft_labs_tester_has_a_hint() -> None:
     """As they are written in the harness and in the tests, with something in their places."""
     for text in (

@@ -185,18 +185,16 @@ def test_the_usual_mistakes_are_found(
 
 @pytest.mark.release
 @pytest.mark.parametrize("clock", some([[], ["--real-time"]]), ids=["virtual", "real"])
-def test_servers_that_never_await_are_all_stopped(
-    clock: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_servers_that_never_await_are_all_stopped(clock: list[str], tmp_path: Path) -> None:
     shutil.copy(ROOT / "docs/examples/compact_raft.py", tmp_path)
     (tmp_path / "mistaken.py").write_text(MISTAKEN)
-    monkeypatch.setenv("PYTEST_TIMEOUT", "2")
 
     named = f"{tmp_path / 'mistaken.py'}:Sleeping"
-    run = labs("run", "3A", "initial", "--edition", "2024", "--impl", named, *clock)
+    run = labs("run", "3A", "initial", "--edition", "2024", "--impl", named, "--timeout=2", *clock)
 
     assert verdicts(run.stdout) == {"TestInitialElection3A": ["FAILED"]}, run.stdout
     assert "Timeout (>2.0s)" in run.stdout
+    assert "limit of real time in mistaken.py" in run.stdout and "--timeout 2" in run.stdout
 
 
 @pytest.mark.release
