@@ -17,15 +17,19 @@ staleness, are confirmed by a quorum after they were requested; TTLs and locks e
 log entries; and CheckQuorum counts only the replies that the leader receives.
 
 All followers get the report at almost the same time, so random timeouts would have to be long to
-avoid split votes. Instead the voters take turns, in the order of their node names. All groups use
-the same order, which keeps their leaders together (see `election_timeout.py`). If a voter's log is
-behind, its pre-vote fails and the next voter follows one turn later.
+make split votes rare. Instead the voters take turns, in the order of their node names. All groups
+use the same order, which keeps their leaders together (see `election_timeout.py`). If a voter's log
+is behind, its pre-vote fails and the next voter follows one turn later.
 
 Pre-votes overlap when messages take longer than a turn, for example while two followers connect to
-each other for the first time. If both succeeded, the votes would split and the group would have to
+each other for the first time. If both succeeded, the votes could split and the group would have to
 wait for an election timeout. A replica therefore either grants the other pre-vote and abandons its
 own, or continues and ignores the other (`Failover.yields_to`). It cannot grant and continue,
 because a late grant also counts toward the sender's next attempt.
+
+This does not rule out a split vote. With five or more voters, two candidates can each get a
+majority of pre-votes from the other voters before either hears from its rival. That is safe, and
+costs one election timeout.
 """
 
 from typing import Final
