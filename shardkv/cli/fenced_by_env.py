@@ -114,7 +114,7 @@ class FencedClerk:
         return HintedWriteResult(Version(0))
 
     async def merge(self, *arguments: Any, **named: Any) -> Version:
-        return await merge(self._fenced.txn, self._clerk.get_ttl, *arguments, **named)
+        return await merge(self._fenced.txn, *arguments, **named)
 
     async def batch(
         self,

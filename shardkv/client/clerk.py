@@ -801,7 +801,7 @@ class Clerk:
         """
         from shardkv.client.siblings import merge  # Imported on first use.
 
-        return await merge(self.txn, self.get_ttl, key_of(key), value, copies, if_version, timeout)
+        return await merge(self.txn, key_of(key), value, copies, if_version, timeout)
 
     async def write_or_keep(
         self, key: bytes | str, value: bytes | str | None, *, timeout: float | None = None

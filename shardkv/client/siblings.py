@@ -14,7 +14,6 @@ from shardkv.client.engine.arguments import collection_items
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMismatch
 from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.hinted_handoff import original_of
-from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import Listed
 from shardkv.transactions import Checked, Done, Written
 from shardkv.transactions import Version as At
@@ -115,7 +114,6 @@ async def merge_seen(
 
 async def merge(
     txn: Callable[..., Awaitable[Done]],
-    get_ttl: Callable[..., Awaitable[TtlResult]],
     key: bytes,
     value: bytes | str | None,
     copies: Iterable[Listed],
@@ -129,7 +127,7 @@ async def merge(
             permission for the key is sufficient.
     """
     checks: list[Checked] = []
-    writes: list[Written] = [] if value is None else [Put(key, value, if_version)]
+    writes: list[Written] = [] if value is None else [Put(key, value, if_version, KEEP)]
     for copy in collection_items(copies, "copies", "kv.copies(key)"):
         if not isinstance(copy, Listed) or original_of(copy.key) != key:
             raise InvalidArgument(f"copies must be siblings returned by copies({quoted(key)})")
@@ -137,14 +135,6 @@ async def merge(
         writes.append(Delete(copy.key))
     if not writes:
         return Version(0)
-    # KEEP needs feature level 4. Asking first keeps keys without a TTL mergeable below that level.
-    if value is not None:
-        loop = asyncio.get_running_loop()
-        began = loop.time()
-        if (await get_ttl(key, timeout=timeout)).left_ms is not None:
-            writes[0] = Put(key, value, if_version, KEEP)
-        if timeout is not None:
-            timeout -= loop.time() - began
     stays = [At(key, if_version)] if value is None and if_version is not None else []
     try:
         done = await txn([*checks, *stays], writes, timeout=timeout)
