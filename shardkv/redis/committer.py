@@ -24,6 +24,7 @@ from shardkv.redis.data.rows import ReadRow, is_loaded
 from shardkv.redis.data.segments import is_immutable, is_segment_key, parse_segment_key
 from shardkv.redis.segment_staging import stage, staged_homes
 from shardkv.redis.value_cache import ValueCache
+from shardkv.redis.writer_block import WriterBlock
 from shardkv.transactions import Version, Written
 from shardkv.types import Delete, Put
 
@@ -57,8 +58,12 @@ class Committer:
         writes: Sequence[Written],
         retry_policy: RetryPolicy,
         is_current: Callable[[], bool],
+        writers: WriterBlock,
     ) -> tuple[Sequence[int] | None, bytes]:
         """Commit the writes if all versions are unchanged.
+
+        Args:
+            writers: Released after staging, just before the transaction is sent.
 
         Returns:
             The new version of each write, or None and the conflicting key. The key is empty if
@@ -66,7 +71,7 @@ class Committer:
             returned False.
         """
         try:
-            return await self._commit(checks, writes, retry_policy, is_current)
+            return await self._commit(checks, writes, retry_policy, is_current, writers)
         except (NotAllowed, InvalidArgument, DiskFull):
             for home in staged_homes(writes):
                 self._start_background_task(segment_gc.sweep(self._kv, home))
@@ -78,6 +83,7 @@ class Committer:
         writes: Sequence[Written],
         retry_policy: RetryPolicy,
         is_current: Callable[[], bool],
+        writers: WriterBlock,
     ) -> tuple[Sequence[int] | None, bytes]:
         kv = self._kv
         if not retry_policy.turn and kv.turns.is_wanted(contended_keys(checks, writes)):
@@ -86,6 +92,7 @@ class Committer:
         checks = [*checks, *staged.checks]
         stamped = [self._stamped(write) for write in staged.writes]
         name = b""
+        await writers.release()
         if is_current():
             try:
                 done = await kv.txn(checks, stamped, timeout=retry_policy.left)

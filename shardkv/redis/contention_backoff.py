@@ -1,13 +1,13 @@
 """Backoff that prevents one gateway from starving others on a contended key.
 
-A gateway that has a value cached commits without reading it first. If it does so round after round,
-any value that another gateway reads is stale before that gateway's commit arrives. The other
-gateway would lose every conflict, and the winner would never notice.
+A gateway that has a value cached only confirms its version before it commits. If it does so round
+after round, any value that another gateway reads is stale before that gateway's commit arrives. The
+other gateway would lose every conflict, and the winner would never notice.
 
 After a number of consecutive commits, a gateway therefore leaves a gap that is long enough for
 another gateway to read and commit. After losing a conflict, it leaves a gap after every commit.
 Each unused gap doubles the number of commits before the next one. A gateway that misses all gaps
-forces a conflict with `CommandExecutor._bump_version`.
+blocks the other writers for one attempt (`writer_block.py`).
 """
 
 from collections import OrderedDict

@@ -13,11 +13,11 @@ be aborted at any point, and its changes to the rows are discarded.
 
 `row_reader.py` reads, `evaluation.py` runs the commands, and `committer.py` commits.
 
-A run may start on cached values (`value_cache.py`) without reading them again.
-
-**Invariant.** No reply is based on a cached value unless the leader confirmed its version after the
-command arrived. The commit does that for a run that writes. For a run that only reads, the executor
-validates the value afterward or, if the run needs segments, in the request that reads them.
+**Invariant.** No reply is based on a cached value (`value_cache.py`) unless the leader has reported
+the key at that version after the command arrived. The leader removes an expired key before it
+reports it, which a commit's version check would not do. A run that may write therefore asks first.
+A read of one large collection starts on the cached head, which the executor validates afterward or,
+if the run needs segments, in the request that reads them.
 """
 
 import asyncio
@@ -27,7 +27,6 @@ from typing import Final
 
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import RetryPolicy, next_turn
-from shardkv.errors import ShardKVError
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.table import Call
 from shardkv.redis.committer import Committer, contended_keys, defer_deletes
@@ -50,18 +49,15 @@ from shardkv.redis.locked_reads import holds, read_locked
 from shardkv.redis.row_reader import ROWS_BYTES_MAX, RowReader, drop_segments
 from shardkv.redis.script_rows import ScriptRows, version_checks
 from shardkv.redis.scripts import SCRIPTS, Scripts
-from shardkv.redis.value_cache import FRESH_SECONDS, ValueCache
-from shardkv.transactions import Version, Written
-from shardkv.types import KEEP, Append
+from shardkv.redis.value_cache import ValueCache
+from shardkv.redis.writer_block import WriterBlock
+from shardkv.transactions import Written
 
-EXPIRY_COMMANDS: Final = frozenset(
-    {"copy", "expire", "expireat", "expiretime", "getex", "move", "persist", "pexpire"}
-    | {"pexpireat", "pexpiretime", "pttl", "rename", "renamenx", "set", "ttl"}
-)
-"""Commands that depend on or return a key's expiry time."""
+TTL_READS: Final = frozenset({"expiretime", "pexpiretime", "pttl", "ttl"})
+"""Read commands that return a key's TTL, which the cache does not hold."""
 BACKOFF_SECONDS_MAX: Final = 0.05
 STARVATION_SECONDS: Final = 1.0
-"""After losing every conflict for this long, a gateway forces the winner to lose one."""
+"""After losing every conflict for this long, a run blocks the writers that it lost to."""
 
 
 class CommandExecutor:
@@ -89,7 +85,7 @@ class CommandExecutor:
         self.cache = ValueCache()
         self.pace = ContentionBackoff(self._time)
         self.on_commit: Callable[[Sequence[bytes]], None] = lambda names: None
-        self.reader = RowReader(kv, clock, self.cache)
+        self.reader = RowReader(kv, self.cache)
         self._committer = Committer(kv, clock, self.cache, self.pace)
 
     async def run(
@@ -118,13 +114,16 @@ class CommandExecutor:
             ErrorReply: The commands cannot be run. Nothing was applied.
             ShardKVError: The store returned an error.
         """
-        retry_policy, bumped_at = retry_policy or self.start_timeout(), self._time()
-        cached = self._cached_rows(calls) if not watched else {}
+        retry_policy, started = retry_policy or self.start_timeout(), self._time()
+        cached = {} if watched else self._cached_head(calls)
+        writers = WriterBlock(self._kv)
         seen = dict(cached)
         has_run, seed = False, self._clock()
         snapshot: dict[bytes, ReadRow] = {}
         found_before: list[bytes] = []  # The keys that scripts used in the previous attempt.
         try:
+            if watched:
+                await self.reader.expire_due([n for n in watched if watched[n]], retry_policy)
             while True:
                 attempted = self._time()
                 wanted = [name for name in found_before if name not in snapshot]
@@ -142,12 +141,12 @@ class CommandExecutor:
                 is_whole = watched is not None or ran.is_whole
                 if not writes and refusal is None and (not is_whole or holds(checks, snapshot)):
                     if rows is not None:
-                        self.cache.keep_all(rows.read, rows.now)
+                        self.cache.keep_all(rows.read)
                     self._count_lookups(calls, seen)
                     return answers
                 begun = self._time()
                 versions, lost = await self._committer.commit(
-                    checks, writes, retry_policy, is_current
+                    checks, writes, retry_policy, is_current, writers
                 )
                 if versions is not None:
                     if refusal is not None:
@@ -165,14 +164,13 @@ class CommandExecutor:
                     snapshot = await read_locked(self._kv, checks, self.reader.read, retry_policy)
                     seen.update(snapshot)
                     continue  # Commands that arrived since must not read from this snapshot.
-                if lost and writes and self._time() - bumped_at > STARVATION_SECONDS:
-                    await self._bump_version(lost, retry_policy)
-                    bumped_at = self._time()
-                else:
-                    await self._back_off(used, retry_policy, self._time() - begun)
+                await self._back_off(used, retry_policy, self._time() - begun)
+                if lost in used and self._time() - started > STARVATION_SECONDS:
+                    await writers.block(lost, retry_policy.left)
                 calls = calls if next_calls is None else next_calls()
         finally:
             self._kv.turns.leave(retry_policy.turn)
+            await writers.release()
 
     async def _evaluate(
         self,
@@ -186,8 +184,7 @@ class CommandExecutor:
         """Run the commands until no row is missing. See `_run_scripts` for the result.
 
         Args:
-            cached: The rows in `seen` that came from the cache. They are validated here, unless the
-                result has writes, whose commit validates them.
+            cached: The rows in `seen` that came from the cache, which are validated here.
         """
         while True:
             try:
@@ -195,10 +192,7 @@ class CommandExecutor:
                 if heads := self._committer.unread_heads(ran.writes, seen):
                     await self.reader.read(heads, seen, retry_policy)
                     continue
-                if ran.missing and _may_write(calls):
-                    await self.reader.read(ran.missing, seen, retry_policy)
-                    continue
-                if not ran.missing and (ran.writes or not cached):
+                if not ran.missing and not cached:
                     return ran, refusal
                 is_current = await self.reader.validate(cached, seen, retry_policy, ran.missing)
                 if is_current and not ran.missing:
@@ -238,27 +232,11 @@ class CommandExecutor:
             since: When the work began that a competing gateway would have to repeat.
         """
         if rows is not None:
-            self.cache.keep_all(rows.left(writes, versions), rows.now)
+            self.cache.keep_all(rows.left(writes, versions))
         self._committer.collect_segments(writes, dropped)
         names = contended_keys((), writes)
         self.pace.won(names, since)
         self.on_commit(names)
-
-    async def _bump_version(self, name: bytes, retry_policy: RetryPolicy) -> None:
-        """Increment a key's version without changing anything else, to end starvation.
-
-        A gateway that has the value cached always beats one that must read it. After this write,
-        that gateway must read the value too, and it finds out later than this one.
-
-        Raises:
-            Unavailable: The deadline has passed.
-        """
-        retry_policy.pause()
-        # The key may be missing, for example. The next attempt reports any real error.
-        with suppress(ShardKVError):
-            await self._kv.txn(
-                [Version(name)], [Append(name, b"", None, KEEP)], timeout=retry_policy.left
-            )
 
     async def _back_off(
         self, names: Sequence[bytes], retry_policy: RetryPolicy, took: float
@@ -353,32 +331,22 @@ class CommandExecutor:
         await self._committer.close()
         await self._scripts.close()
 
-    def _cached_rows(self, calls: Sequence[Call]) -> dict[bytes, ReadRow]:
-        """Take the cached rows on which the commands can run before those are validated.
+    def _cached_head(self, calls: Sequence[Call]) -> dict[bytes, ReadRow]:
+        """Take the cached head of a large collection, if the commands only read its elements.
 
-        That saves a round trip if the commands write, or if they read one large collection.
-        Commands that depend on a key's expiry time must get it from the leader.
+        Validating the head in the request that reads its segments saves a round trip.
         """
-        if any(call.name in EXPIRY_COMMANDS or call.name in SCRIPTS for call in calls):
+        if any(
+            call.command.flags == "write" or call.name in TTL_READS or call.name in SCRIPTS
+            for call in calls
+        ):
             return {}
-        names, writes = [*keys_to_read(calls, {})], _may_write(calls)
-        if not writes and len(names) > 1:
+        names = [*keys_to_read(calls, {})]
+        known = self.cache.look(names[0]) if len(names) == 1 else None
+        if known is None or not is_segmented(known.row.data):
             return {}
-        found: dict[bytes, ReadRow] = {}
-        now = self._clock()
-        for name in names:
-            known = self.cache.look(name)
-            if known is None:
-                continue
-            is_fresh = 0 <= now - known.read_at < FRESH_SECONDS
-            if is_fresh if writes else is_segmented(known.row.data):
-                self.cache.take(name)
-                found[name] = known.row
-        return found
-
-
-def _may_write(calls: Sequence[Call]) -> bool:
-    return any(call.command.flags == "write" for call in calls)
+        self.cache.take(names[0])
+        return {names[0]: known.row}
 
 
 def _channels_to_count(calls: Sequence[Call], seen: Mapping[bytes, ReadRow]) -> Iterable[bytes]:

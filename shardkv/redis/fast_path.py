@@ -21,10 +21,9 @@ from shardkv.redis.data.replies import OK, Reply
 from shardkv.redis.data.rows import A_FILE, ReadRow, Rows, store_key
 from shardkv.redis.data.segments import MARK
 from shardkv.redis.evaluation import execute_calls, overwrites
-from shardkv.redis.row_reader import expiry_from_ttl
 from shardkv.redis.value_cache import ValueCache
-from shardkv.transactions import Version
-from shardkv.types import Delete
+from shardkv.transactions import Version, Written
+from shardkv.types import Append, Delete
 
 TTL_COMMANDS: Final = frozenset({"exists", "touch", "ttl", "pttl", "expiretime", "pexpiretime"})
 """Commands that do not need the key's value."""
@@ -82,8 +81,7 @@ def begin(
     else:
         begun = _begin_write(kv, call, name, clock, counters)
     if begun is not None:
-        # Invalidate the cache, because a TTL change does not change the version.
-        cache.take(name)
+        cache.take(name)  # The write makes the entry stale.
     return begun
 
 
@@ -102,7 +100,7 @@ def begin_plain(
 
 
 def _text(row: RowWithTtl) -> Reply:
-    if row.value is not None and (row.left_ms == 0 or row.value.startswith(NO_TEXTS)):
+    if row.value is not None and row.value.startswith(NO_TEXTS):
         raise NeedsSlowPath
     return row.value
 
@@ -120,11 +118,8 @@ def _reply_from_read(
     cache: ValueCache | None = None,
 ) -> Reply:
     """Return the command's reply for a row that was just read."""
-    now = clock()
-    seen = (
-        A_FILE if is_head(data) else ReadRow(data, row.version, expiry_from_ttl(row.left_ms, now))
-    )
-    return _run_on_row(call, name, seen, now, cache)
+    seen = A_FILE if is_head(data) else ReadRow(data, row.version, row.left_ms)
+    return _run_on_row(call, name, seen, clock(), cache)
 
 
 def _reply_from_cache(
@@ -134,9 +129,7 @@ def _reply_from_cache(
     known = cache.look(name)
     if known is None or known.row.version != ttl_result.version:
         raise NeedsSlowPath
-    now = clock()
-    row = known.row._replace(ends=expiry_from_ttl(ttl_result.left_ms, now))
-    return _run_on_row(call, name, row, now, cache)
+    return _run_on_row(call, name, known.row._replace(ttl_ms=ttl_result.left_ms), clock(), cache)
 
 
 def _run_on_row(
@@ -149,7 +142,7 @@ def _run_on_row(
     if rows.missing or rows.is_whole:
         raise NeedsSlowPath
     if cache is not None:
-        cache.keep_all(rows.read, now)
+        cache.keep_all(rows.read)
     return answer
 
 
@@ -172,7 +165,7 @@ def _begin_write(
             return None
         return _task(kv.put(name, checked_value(value), ttl=ttl), _ok)
     if call.name in ("del", "unlink"):
-        return _task(_deleted(kv, name), lambda count: count)
+        return _task(_write_if_exists(kv, Delete(name)), int)
     if call.name in ("expire", "pexpire") and len(args) == 2:
         now = clock()
         count = integer(args[1])
@@ -180,16 +173,23 @@ def _begin_write(
             return None
         unit = b"EX" if call.name == "expire" else b"PX"
         ttl = parse_expiry(unit, args[1], now, call.name) - now
-        return _task(kv.expire(name, ttl), int)
+        # Unlike `Clerk.expire`, an empty append changes the version. A transaction that has read
+        # the old TTL, such as a `RENAME` on another gateway, therefore conflicts with it.
+        return _task(_write_if_exists(kv, Append(name, b"", None, max(ttl, TTL_SECONDS_MIN))), int)
     return None
 
 
-async def _deleted(kv: Clerk, name: bytes) -> int:
+async def _write_if_exists(kv: Clerk, write: Written) -> bool:
+    """Apply a write and return True, unless its key does not exist or has expired."""
+    retry_policy = kv.retry_policy(None)
+    # The query makes the store remove a key whose TTL has elapsed, which the check would not do.
+    if not (await kv.get_ttl(write.key, timeout=retry_policy.left)).version:
+        return False
     try:
-        await kv.txn([Version(name)], [Delete(name)])
+        await kv.txn([Version(write.key)], [write], timeout=retry_policy.left)
     except CheckFailed:
-        return 0
-    return 1
+        return False
+    return True
 
 
 def _task(work: Any, answer: Callable[[Any], Reply]) -> PendingCall:

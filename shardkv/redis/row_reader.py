@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Final
 
-from shardkv.client.clerk import Clerk
+from shardkv.client.clerk import Clerk, for_each_key
 from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import TooStale
 from shardkv.file_errors import IsAFile
@@ -26,17 +26,13 @@ ROWS_BYTES_MAX: Final = 64 * MIB
 class RowReader:
     """Reads rows on behalf of one user.
 
-    Args:
-        clock: Returns seconds since the epoch.
-
     Attributes:
         count_subscribers: Returns the number of subscribers of a channel.
         list_keys: Loads the rows for `Rows.listed`.
     """
 
-    def __init__(self, kv: Clerk, clock: Callable[[], float], cache: ValueCache) -> None:
+    def __init__(self, kv: Clerk, cache: ValueCache) -> None:
         self._kv = kv
-        self._clock = clock
         self._cache = cache
         self.count_subscribers: Callable[[bytes], Awaitable[int]] = _no_subscribers
         self.list_keys: Callable[[bytes], Awaitable[ReadRow]] = _no_listing
@@ -76,22 +72,26 @@ class RowReader:
     ) -> bool:
         """Read cached rows again, and return whether a run on them had the current values.
 
-        A TTL can change without a new version. The result is therefore also False if the key has
-        expired by either the cached or the current TTL.
-
         Args:
             missing: More keys to read in the same request.
         """
         await self.read([*cached, *missing], seen, retry_policy)
-        now = self._clock()
-        is_current = all(
-            row.version == seen[name].version
-            and all(ends is None or ends > now for ends in (row.ends, seen[name].ends))
-            for name, row in cached.items()
-        )
+        is_current = all(row.version == seen[name].version for name, row in cached.items())
         if not is_current:
             drop_segments(seen)
         return is_current
+
+    async def expire_due(self, names: Sequence[bytes], retry_policy: RetryPolicy) -> None:
+        """Have the store remove those of these keys whose TTL has elapsed.
+
+        Reading a row does that too. A version check does not, so a key that is checked without
+        being read needs this call first.
+        """
+        _, failure = await for_each_key(
+            lambda name: self._kv.get_ttl(name, timeout=retry_policy.left), names
+        )
+        if failure is not None:
+            raise failure
 
     async def _rows(
         self, names: Sequence[bytes], seen: Mapping[bytes, ReadRow], retry_policy: RetryPolicy
@@ -124,16 +124,16 @@ class RowReader:
         if known is not None and not is_plain:
             ttl = await self._kv.get_ttl(name, timeout=retry_policy.left)
             if ttl.version == known.version:
-                return known._replace(ends=expiry_from_ttl(ttl.left_ms, self._clock()))
+                return known._replace(ttl_ms=ttl.left_ms)
         try:
             row = await self._kv.get_with_ttl(name, timeout=retry_policy.left)
         except IsAFile:
             return A_FILE
         self._cache.large.note(name, row.value)
-        ends = None if row.remaining is None else self._clock() + row.remaining
+        ttl_ms = None if row.remaining is None else round(row.remaining * 1000)
         if known is not None and known.version == row.version:
-            return known._replace(ends=ends)
-        return ReadRow(row.value, row.version, ends)
+            return known._replace(ttl_ms=ttl_ms)
+        return ReadRow(row.value, row.version, ttl_ms)
 
     async def _segment(self, name: bytes, retry_policy: RetryPolicy, is_plain: bool) -> ReadRow:
         """Read a segment, and decode it once for all the runs that will use it.
@@ -150,7 +150,7 @@ class RowReader:
                 data, version, _ = await self._kv.get_with_ttl(name, timeout=retry_policy.left)
         row = ReadRow(data, version, None, Segment(data))
         if data is not None:
-            self._cache.keep(name, row, 0.0)
+            self._cache.keep(name, row)
         return row
 
 
@@ -158,11 +158,6 @@ def drop_segments(seen: dict[bytes, ReadRow]) -> None:
     """Remove the segments of outdated heads, which must not count toward `ROWS_BYTES_MAX`."""
     for name in list(filter(is_immutable, seen)):
         del seen[name]
-
-
-def expiry_from_ttl(left_ms: int | None, now: float) -> float | None:
-    """Convert a remaining TTL to seconds since the epoch. Return None if there is no TTL."""
-    return None if left_ms is None else now + left_ms / 1000
 
 
 async def _no_subscribers(channel: bytes) -> int:

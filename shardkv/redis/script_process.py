@@ -119,15 +119,15 @@ class ScriptRun:
         for name, row in rows.items():
             known = self._cache.take(name)
             if known is not None and known.row.data == row.data:
-                row = known.row._replace(version=row.version, ends=row.ends)
+                row = known.row._replace(version=row.version, ttl_ms=row.ttl_ms)
             self._seen[name] = row
 
     def _cache_values(self, ran: RunResult) -> None:
         """Cache the values as they will be stored if the commit succeeds."""
         rows = self._rows
         unused = {name: row for name, row in self._seen.items() if name not in rows.used}
-        self._cache.keep_all(unused, rows.now)
-        self._cache.keep_all(rows.left(ran.writes, [0] * len(ran.writes)), rows.now)
+        self._cache.keep_all(unused)
+        self._cache.keep_all(rows.left(ran.writes, [0] * len(ran.writes)))
 
 
 if __name__ == "__main__":

@@ -14,23 +14,36 @@ step 2 or fails. In both cases, if the head of step 3 does not refer to the segm
 will. If the key no longer holds the collection at all, it was either deleted or just renamed. A
 rename rewrites the home, so the collector first deletes the home on condition of its version.
 
+**Invariant: the collector never changes another program's key.** Native clients may write keys that
+have the form of a segment or a home, so the name proves nothing. The collector deletes a segment
+only if its value decodes as one, and only at the version that it decoded. It rewrites or deletes a
+home only if such a segment exists under it, or if the home's ID and value pass `is_home_of`.
+
 An import writes heads and segments one at a time. The hourly sweep therefore deletes only segments
 that it finds orphaned twice, minutes apart.
 """
 
 import asyncio
 import logging
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from shardkv.client.clerk import Clerk
-from shardkv.errors import NotAllowed, ShardKVError, VersionMismatch
+from shardkv.errors import InvalidArgument, NotAllowed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
-from shardkv.redis.data.segments import decode_segment, parse_segment_key, segment_key
+from shardkv.limits import KEY_BYTES_MAX
+from shardkv.redis.data.segments import (
+    decode_segment,
+    is_home_of,
+    name_in,
+    parse_segment_key,
+    segment_key,
+)
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.tree import Branch
 from shardkv.redis.data.values import CorruptValue, decode_value
+from shardkv.util.text import quoted
 
 log = logging.getLogger("shardkv.redis")
 SWEEP_SECONDS: Final = 3600.0
@@ -38,6 +51,7 @@ SECOND_LOOK_SECONDS: Final = 600.0
 SWEEPER: Final = b"\0\xffsweeper"
 """The gateway that creates this key runs the sweep. The key expires when the next sweep is due."""
 DELETED_AT_ONCE: Final = 256
+READ_AT_ONCE: Final = 32
 ATTEMPTS: Final = 8
 """How often the collector rereads a head whose branches are replaced while it reads them."""
 
@@ -58,8 +72,8 @@ async def sweep_forever(kv: Clerk) -> None:
             await kv.put(SWEEPER, b"", if_version=0, ttl=SWEEP_SECONDS)
             if suspects := await find_orphans(kv, b"{"):
                 await asyncio.sleep(SECOND_LOOK_SECONDS)
-                for home, names in suspects.items():
-                    await _collect(kv, home, names)
+                for home, segments in suspects.items():
+                    await _collect(kv, home, segments)
         except (VersionMismatch, NotAllowed):  # Another gateway or user is responsible.
             continue
         except ShardKVError as error:
@@ -69,8 +83,8 @@ async def sweep_forever(kv: Clerk) -> None:
 async def sweep(kv: Clerk, prefix: bytes) -> None:
     """Delete the orphaned segments under this prefix, if the user has permission."""
     with suppress(NotAllowed):
-        for home, names in (await find_orphans(kv, prefix)).items():
-            await _collect(kv, home, names)
+        for home, segments in (await find_orphans(kv, prefix)).items():
+            await _collect(kv, home, segments)
 
 
 async def may_list(kv: Clerk, prefix: bytes) -> bool:
@@ -83,54 +97,104 @@ async def may_list(kv: Clerk, prefix: bytes) -> bool:
 
 
 async def delete(kv: Clerk, names: Sequence[bytes]) -> None:
+    """Delete segments that the caller has written or has dropped from its collection."""
     for at in range(0, len(names), DELETED_AT_ONCE):
         await asyncio.gather(*[kv.delete(name) for name in names[at : at + DELETED_AT_ONCE]])
 
 
-async def find_orphans(kv: Clerk, prefix: bytes) -> dict[bytes, list[bytes]]:
-    """Return the segments and homes under this prefix that no head refers to, by home."""
+async def find_orphans(kv: Clerk, prefix: bytes) -> dict[bytes, dict[bytes, int]]:
+    """Return the homes under this prefix that have garbage, with their orphans' keys and versions.
+
+    A home that is itself the only garbage has no orphans.
+    """
     listed: dict[bytes, list[bytes]] = {}
     async for row in kv.list(prefix):
         if (found := parse_segment_key(row.key)) is not None:
             listed.setdefault(found[0], []).append(row.key)
     orphans = {}
     for home, names in listed.items():
-        with suppress(IsAFile):  # A file cannot be a home.
-            if unused := await _unused(kv, home, await kv.get(home), names):
-                orphans[home] = unused
+        with _skipping(home):
+            owner = await kv.get(home)
+            unused = await _unused(kv, home, owner, names)
+            segments = await _verified_segments(kv, [name for name in unused if name != home])
+            if segments or (home in unused and is_home_of(home, owner or b"")):
+                orphans[home] = segments
     return orphans
 
 
-async def _collect(kv: Clerk, home: bytes, suspects: Collection[bytes]) -> None:
-    """Take steps 2 to 4 for keys that were listed earlier."""
-    with suppress(IsAFile, VersionMismatch):  # The next sweep looks again.
+@contextmanager
+def _skipping(home: bytes) -> Iterator[None]:
+    """Leave a home for the next sweep if an error concerns only that home."""
+    try:
+        yield
+    except (InvalidArgument, IsAFile, NotAllowed, VersionMismatch) as error:
+        log.debug("garbage collection skipped %s: %s", quoted(home), error)
+
+
+async def _verified_segments(kv: Clerk, names: Sequence[bytes]) -> dict[bytes, int]:
+    """Return the versions of those keys that hold a segment."""
+    found = {}
+    for at in range(0, len(names), READ_AT_ONCE):
+        some = names[at : at + READ_AT_ONCE]
+        rows = await asyncio.gather(*map(kv.row_of, some))
+        for name, (data, version) in zip(some, rows, strict=True):
+            if decode_segment(data) is not None:
+                found[name] = int(version)
+    return found
+
+
+async def _collect(kv: Clerk, home: bytes, suspects: Mapping[bytes, int]) -> None:
+    """Take steps 2 to 4 for one result of `find_orphans`."""
+    with _skipping(home):
         owner, version = await kv.get_row(home)
         if owner is not None:
             version = await kv.put(home, owner, if_version=version)
         unused = await _unused(kv, home, owner, [home, *suspects])
         if home in unused:
             await kv.delete(home, if_version=version)
-        await delete(kv, [name for name in unused if name != home])
+        names = [name for name in unused if name != home]
+        for at in range(0, len(names), DELETED_AT_ONCE):
+            some = names[at : at + DELETED_AT_ONCE]
+            await asyncio.gather(*[_delete_version(kv, name, suspects[name]) for name in some])
+
+
+async def _delete_version(kv: Clerk, name: bytes, version: int) -> None:
+    with suppress(VersionMismatch):  # The key has been deleted or rewritten since it was verified.
+        await kv.delete(name, if_version=version)
 
 
 async def _unused(
     kv: Clerk, home: bytes, owner: bytes | None, names: Collection[bytes]
 ) -> list[bytes]:
-    """Return those of a home's keys that the value at `owner` certainly does not refer to."""
+    """Return those of a home's keys that no collection refers to, as far as that is certain.
+
+    Args:
+        owner: The home's value. It is empty until an import has written the head.
+    """
+    if len(owner or b"") > KEY_BYTES_MAX:
+        return []  # This is not a key, so another program wrote it.
+    # If another program has deleted or overwritten the home, the head is still at its first key.
+    if owner != (first := name_in(home)):
+        value = await _value_at(kv, first)
+        if value is not None and value.home == home:
+            return []
     branches: Branches = {}
     for _ in range(ATTEMPTS):
-        value = None
-        if owner:
-            with suppress(IsAFile):
-                value = decode_value(await kv.get(owner) or b"")
+        value = await _value_at(kv, owner)
         if isinstance(value, CorruptValue):  # A newer gateway may be able to decode it.
             return []
-        if not isinstance(value, Value) or value.home != home:
+        if value is None or value.home != home:
             return list(names)
         if (numbers := await reachable(kv, value, branches)) is not None:
             used = {home, *[segment_key(home, number) for number in numbers]}
             return [name for name in names if name not in used]
     return []
+
+
+async def _value_at(kv: Clerk, name: bytes | None) -> Value | None:
+    """Return the collection at a key, or None if the key holds none."""
+    value = decode_value((await kv.row_of(name)).value or b"") if name else None
+    return value if isinstance(value, Value) else None
 
 
 async def reachable(kv: Clerk, value: Value, branches: Branches) -> set[int] | None:

@@ -1,8 +1,8 @@
 """A gateway's LRU cache of decoded values, which avoids reading them again.
 
 A cached value is never trusted without validation. A reply is sent only after the leader has
-confirmed that the key still has the cached version, or has accepted writes that are conditional on
-that version.
+confirmed that the key still has the cached version. The cache holds no TTLs, because a TTL can
+change without a new version.
 """
 
 from collections import OrderedDict
@@ -26,20 +26,12 @@ CHILD_BYTES: Final = 400
 """Estimated memory of a branch's reference to a child, without its pending changes."""
 MEMBER_BYTES: Final = 128
 """Estimated memory overhead of a member in the dictionary of a small collection."""
-FRESH_SECONDS: Final = 0.1
-"""How long a cached expiry time is trusted without querying the leader again.
-
-Another gateway can change the TTL during this time, which does not change the version. A write
-could then go to a key that is already due to expire, and expire with it.
-"""
 
 
 class CacheEntry(NamedTuple):
     """A cached row."""
 
     row: ReadRow
-    read_at: float
-    """When the row's TTL was last read from the store, in seconds since the epoch."""
     size: int
     """The estimated memory that the row occupies."""
 
@@ -81,21 +73,21 @@ class ValueCache:
             self._bytes -= known.size
         return known
 
-    def keep(self, name: bytes, row: ReadRow, read_at: float) -> None:
+    def keep(self, name: bytes, row: ReadRow) -> None:
         """Cache a row whose decoded value matches its stored bytes."""
         assert row.value is not None and row.value.data is row.data and not row.value.effects
         self.take(name)
         size = _estimate_memory(row.data or b"", row.value)
-        self._known[name] = CacheEntry(row, read_at, size)
+        self._known[name] = CacheEntry(row._replace(ttl_ms=None), size)
         self._bytes += size
         while self._bytes > self._bytes_max:
             self.take(next(iter(self._known)))
 
-    def keep_all(self, rows: Mapping[bytes, ReadRow], read_at: float) -> None:
+    def keep_all(self, rows: Mapping[bytes, ReadRow]) -> None:
         """Cache all rows that have an unmodified decoded value."""
         for name, row in rows.items():
             if row.value is not None and not row.value.effects:
-                self.keep(name, row, read_at)
+                self.keep(name, row)
 
 
 def _estimate_memory(data: bytes, value: Value) -> int:

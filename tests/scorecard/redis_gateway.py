@@ -9,7 +9,7 @@ _ROWS = (
     (
         "Q01", "every write sets the key's remaining TTL again",
         "linearizable.py::test_a_counter_ends_in_time_however_often_it_is_written",
-        "data.rows", "if seen.data is None or kept.ends != seen.ends:", "if True:",
+        "data.rows", "if not kept.keeps_ttl:", "if True:",
     ),
     (
         "Q02", "a cached value is reused after an aborted attempt",
@@ -50,7 +50,7 @@ _ROWS = (
     ),
     (
         "Q09", "segments are deleted before the commit that drops them",
-        "segments.py::test_a_queue_is_whole_wherever_its_gateway_dies",
+        "segments.py::test_a_queue_is_whole_if_its_commit_fails",
         "executor", "begun = self._time()",
         "from shardkv.redis import segment_gc; await segment_gc.delete(self._kv, later); "
         "begun = self._time()",
@@ -79,6 +79,28 @@ _ROWS = (
         "Q17", "a short message overtakes a long one that did not fit",
         "pubsub.py::test_a_short_message_does_not_pass_long_ones_that_fill_an_answer",
         "..server.change_feed", "if fits else -1", "if fits else room",
+    ),
+    (
+        "Q32", "a replaced key keeps a TTL that was set after it was read",
+        "ttl_changes.py::test_a_replaced_key_loses_a_ttl_that_was_set_after_it_was_read",
+        "data.rows", "if not kept.keeps_ttl:",
+        "if seen.data is None or seen.ttl_ms or kept.ends:",
+    ),
+    (
+        "Q33", "the gateway treats a key as expired before the store has removed it",
+        "ttl_changes.py::test_a_key_whose_expiry_the_store_postpones_stays_whole",
+        "data.rows", "        if seen.data is not None:\n",
+        "        if seen.data is not None and seen.ttl_ms != 0:\n",
+    ),
+    (
+        "Q34", "garbage collection deletes any key with the name of a segment",
+        "segment_ownership.py::test_native_keys_in_the_form_of_segments_are_never_changed",
+        "segment_gc", "if decode_segment(data) is not None:", "if data is not None:",
+    ),
+    (
+        "Q35", "garbage collection deletes any key with the name of a home",
+        "segment_ownership.py::test_native_keys_in_the_form_of_segments_are_never_changed",
+        "data.segments", " and home == _with_checksum(home[:-6])", "",
     ),
 )  # fmt: skip
 

@@ -5,6 +5,15 @@ A command accesses any key with `Rows.get`. If the key has not been read yet, it
 a fresh `Rows`. Commands may therefore modify values in place, and need not declare their keys in
 advance. A script is too expensive to rerun, so its `Rows` has a loader that reads the key instead.
 Every miss goes through `Rows.require`.
+
+**Only the store decides that a key has expired.** A native client can change a key's TTL without
+changing its version, so a version check cannot confirm a deadline that the gateway has read. Three
+rules follow:
+
+1. A key exists exactly if the store returned it. The gateway never compares a stored key's deadline
+   with its own clock, and `ReadRow` holds no absolute time that could be compared.
+2. A command that modifies a value writes it with `KEEP`, never with the TTL that it read.
+3. A command that replaces a key states the new TTL, even if that equals the one that it read.
 """
 
 from collections import Counter
@@ -35,6 +44,7 @@ from shardkv.redis.data.values import (
 )
 from shardkv.transactions import Version, Written
 from shardkv.types import KEEP, Append, Delete, Keep, Put
+from shardkv.util.text import quoted
 
 V = TypeVar("V", bound=Value)
 
@@ -53,10 +63,16 @@ class RowNotLoaded(Exception):
 
 
 class SegmentMissing(ErrorReply):
-    """A segment is gone. The collection has most likely changed since its head was read."""
+    """A segment is gone. The collection has most likely changed since its head was read.
 
-    def __init__(self) -> None:
-        super().__init__(CHANGED)
+    The client sees this error only if the head is unchanged, so the collection is damaged.
+    """
+
+    def __init__(self, home: bytes) -> None:
+        super().__init__(
+            f"{CHANGED}: keys of this large collection under {quoted(home)} were deleted or "
+            "overwritten, for example by a prefix delete. Use DEL to remove the rest of it"
+        )
 
 
 class BlockingAttempt(Enum):
@@ -74,8 +90,8 @@ class ReadRow(NamedTuple):
     """The stored value, or None if the key does not exist."""
     version: int | None
     """None if the key was not read because the first command overwrites it."""
-    ends: float | None
-    """The expiry time in seconds since the epoch, or None if the key has no TTL."""
+    ttl_ms: int | None
+    """The remaining TTL when the key was read, or None if it has no TTL."""
     value: Value | None = None
     """The decoded form of `data`, if it is already available."""
 
@@ -115,6 +131,9 @@ class CachedRow(NamedTuple):
 
     value: Any
     ends: float | None
+    """The expiry time in seconds since the epoch, which is always after `Rows.now`, or None."""
+    keeps_ttl: bool = False
+    """Whether no command has replaced the key or its TTL, so that the stored TTL still applies."""
 
 
 class Rows:
@@ -157,7 +176,7 @@ class Rows:
         self._misses: dict[bytes, Counter[int]] = {}  # By home and segment number.
         # The collections that had segments when they were read.
         self._segmented: dict[bytes, Value] = {}
-        self._is_segment_missing = False
+        self._incomplete_home = b""  # The home of a segment that was needed but is missing.
         self._kept: dict[bytes, CachedRow | None] = {}
         self._changed: dict[bytes, None] = {}
         self._touched: dict[bytes, None] = {}
@@ -223,8 +242,10 @@ class Rows:
         if seen is A_FILE:
             raise ErrorReply(WRONG_TYPE)
         kept: CachedRow | None = None
-        if seen.data is not None and (seen.ends is None or seen.ends > self.now):
-            kept = CachedRow(self._value(name, seen), seen.ends)
+        if seen.data is not None:
+            # The store reports 0 for a key whose expiry it has postponed, as after an election.
+            ends = None if seen.ttl_ms is None else self.now + max(seen.ttl_ms, 1) / 1000
+            kept = CachedRow(self._value(name, seen), ends, keeps_ttl=True)
         self._kept[name] = kept
         return kept
 
@@ -258,8 +279,8 @@ class Rows:
         nodes = [kept and kept.value.node for kept in map(self._kept.get, names)]
         found = [node for node in nodes if node is not None and node.height == height]
         if len(found) < len(nodes):
-            self._is_segment_missing = True
-            raise SegmentMissing
+            self._incomplete_home = home
+            raise SegmentMissing(home)
         return found
 
     def text(self, key: bytes) -> bytes | None:
@@ -343,14 +364,16 @@ class Rows:
     ) -> None:
         """Write a key.
 
-        `ends` is its expiry time, `KEEP` to keep the current one, or None for no TTL.
+        `ends` is its expiry time, `KEEP` to keep the current one, or None for no TTL. A time that
+        has passed deletes the key.
         """
         name = store_key(key, self.db if db is None else db)
         if isinstance(ends, Keep):
             before = self.get(key, db)
-            ends = None if before is None else before.ends
-        is_over = ends is not None and ends <= self.now
-        self._kept[name] = None if is_over else CachedRow(value, ends)
+            self._kept[name] = before._replace(value=value) if before else CachedRow(value, None)
+        else:
+            is_past = ends is not None and ends <= self.now
+            self._kept[name] = None if is_past else CachedRow(value, ends)
         self._changed[name] = None
 
     def delete(self, key: bytes) -> bool:
@@ -370,8 +393,8 @@ class Rows:
             SegmentMissing: A command may have stopped halfway, so nothing must be committed.
         """
         try:
-            if self._is_segment_missing:
-                raise SegmentMissing
+            if self._incomplete_home:
+                raise SegmentMissing(self._incomplete_home)
             if not self.missing:
                 with suppress(RowNotLoaded):  # Computing the writes may require more segments.
                     checks, writes = self.commit(watched)
@@ -413,12 +436,12 @@ class Rows:
                     expected.pop(name, None)
                 continue
             ttl: float | Keep | None = KEEP
-            if seen.data is None or kept.ends != seen.ends:
+            if not kept.keeps_ttl:
                 ttl = None if kept.ends is None else max(kept.ends - self.now, TTL_SECONDS_MIN)
             change = (name, seen.data, kept.value, version, ttl)
             if isinstance(kept.value, Value):
                 if kept.value.home in foreign_homes:
-                    raise SegmentMissing
+                    raise SegmentMissing(kept.value.home)
                 write = None if kept.value.home else inline_write(*change)
                 writes.append(write or segments.store(*change))
             else:
@@ -490,7 +513,7 @@ class Rows:
             assert isinstance(write, Put | Append) and isinstance(write.value, bytes)
             before = self._seen[name].data or b"" if isinstance(write, Append) else b""
             kept.value.data, kept.value.effects = before + write.value, []
-            found[name] = ReadRow(kept.value.data, version, kept.ends, kept.value)
+            found[name] = ReadRow(kept.value.data, version, None, kept.value)
         return found
 
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from functools import cached_property
 from random import Random
 
-from shardkv.redis.data.segments import homes_of, segment_key
+from shardkv.redis.data.segments import new_home, segment_key
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.tree_flush import flush
 from shardkv.redis.data.values import encode_head
@@ -51,7 +51,7 @@ class SegmentWrites:
             return Append(name, b"", version, ttl)  # Only the TTL or the version changes.
         value.effects.append(("FLUSH",))  # The value stops matching its stored bytes.
         if not value.home:
-            value.segment(homes_of(name) + b"%016x" % self._rng.getrandbits(64), name)
+            value.segment(new_home(name, self._rng), name)
             self.writes.append(Put(value.home, name, 0))
         elif value.owner != name or any(tree.has_garbage for tree in value.trees):
             value.owner = name

@@ -5,7 +5,8 @@
     {jobs}/list/ID/NUMBER   a segment
 
 The keys say `list` for every type, because permissions and version 0.3.0 recognize that form. ID
-and NUMBER are random, so that concurrent writers never choose the same key.
+and NUMBER are random, so that concurrent writers never choose the same key. The last six digits of
+a new ID are a checksum (`new_home`), which readers ignore.
 
 **Crash safety.** A stored head always has all of its segments. This holds because a segment is
 written no later than the commit that makes the head refer to it, and is deleted no earlier than the
@@ -18,7 +19,9 @@ segments at any later time. If a segment is missing, the collection has changed.
 """
 
 import re
+from random import Random
 from typing import Any, Final
+from zlib import crc32
 
 import msgpack
 
@@ -58,6 +61,28 @@ def parse_segment_key(name: bytes) -> tuple[bytes, int | None] | None:
 def homes_of(name: bytes) -> bytes:
     """Return the key prefix of the homes of all collections that were segmented at this key."""
     return b"{%b}/list/" % name[:NAME_BYTES_MAX]
+
+
+def name_in(home: bytes) -> bytes:
+    """Return the key at which a home's collection was segmented, cut to `NAME_BYTES_MAX`."""
+    return home[1 : home.rindex(b"}/list/")]
+
+
+def new_home(name: bytes, rng: Random) -> bytes:
+    """Return a random home for the collection at this key, which `is_home_of` recognizes."""
+    return _with_checksum(homes_of(name) + b"%010x" % rng.getrandbits(40))
+
+
+def is_home_of(home: bytes, name: bytes) -> bool:
+    """Return whether `new_home` made this home for this key.
+
+    A home's value is only a key, so its content cannot tell it from another program's row.
+    """
+    return home[:-16] == homes_of(name) and home == _with_checksum(home[:-6])
+
+
+def _with_checksum(start: bytes) -> bytes:
+    return start + b"%06x" % (crc32(start) & 0xFFFFFF)
 
 
 def segment_key(home: bytes, number: int) -> bytes:

@@ -10,6 +10,8 @@ import redis
 
 from shardkv.redis import segment_gc
 from shardkv.redis.commands import keys
+from shardkv.redis.data.segments import encode_segment
+from shardkv.redis.data.tree import Leaf
 from tests.support.redis_cluster import World, played, story
 from tests.support.redis_large import (
     ADD,
@@ -185,7 +187,7 @@ def test_watch_sees_changes_to_a_large_key_but_not_garbage_collection(kind: str)
         await other.ask("COPY k c")
         assert await members(other, kind, "k") == MEMBERS
         (home,) = [row.key async for row in world.kv.list("{k}/") if row.key.count(b"/") == 2]
-        await world.kv.put(home + b"/1", "orphan")
+        await world.kv.put(home + b"/1", encode_segment(Leaf()))
         await segment_gc.sweep(world.kv, b"{")
         assert await one.ask("MULTI", ADD[kind].format("k", "new", 99), "EXEC") is not None
         assert await members(other, kind, "k") == [*MEMBERS, "new"]

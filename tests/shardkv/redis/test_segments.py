@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from shardkv.errors import Unavailable
 from shardkv.limits import KIB, VALUE_BYTES_MAX
 from shardkv.redis import committer, evaluation, segment_gc, segment_staging
 from shardkv.redis.commands import keys
@@ -348,6 +349,26 @@ def test_a_queue_is_whole_wherever_its_gateway_dies(monkeypatch: pytest.MonkeyPa
         assert needed(left) == {*filter(is_segment_key, left)}
 
     played(tell, gateways=1)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("small")
+def test_a_queue_is_whole_if_its_commit_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(committer, "DROPPED_MAX", 0)  # Every segment is deleted after the commit.
+
+    async def fail(*args: Any, **options: Any) -> None:
+        raise Unavailable("no quorum")
+
+    async def tell(world: World) -> None:
+        await filled(world.client(), "q", ITEMS[:30])
+        monkeypatch.setattr(world.account().kv, "txn", fail)
+
+        assert (await world.client().ask("LTRIM q 20 -1")).startswith("TRYAGAIN")
+
+        await asyncio.sleep(0.5)
+        assert await world.client(1).ask("LRANGE q 0 -1") == ITEMS[:30]
+
+    played(tell)
 
 
 @pytest.mark.release

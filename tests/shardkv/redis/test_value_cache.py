@@ -47,7 +47,7 @@ def test_a_full_cache_occupies_about_its_limit(shape: str, count: int, width: in
             for key, original in stored.items():
                 data = bytes(bytearray(original))
                 value = decode_value(data) if key == b"k" else Segment(data)
-                cache.keep(b"%d" % number, ReadRow(data, 1, None, value), 0.0)
+                cache.keep(b"%d" % number, ReadRow(data, 1, None, value))
                 number += 1
         gc.collect()
         used, _ = tracemalloc.get_traced_memory()

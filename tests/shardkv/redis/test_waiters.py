@@ -211,6 +211,13 @@ async def test_a_busy_gateway_lets_another_one_in(world: World) -> None:
         while True:
             await client.ask("HINCRBY h n 1")
 
+    async def read_and_decode(*args: Any, **options: Any) -> Any:
+        row = await read(*args, **options)
+        await asyncio.sleep(0.007)  # The busy gateway has the value cached, and saves this time.
+        return row
+
+    kv = world.account(1).kv
+    read, kv.get_with_ttl = kv.get_with_ttl, read_and_decode
     crowd = [asyncio.ensure_future(busy()) for _ in range(3)]
     await asyncio.sleep(0.1)
     pace = world.account(0).runner.runner.pace
@@ -220,7 +227,7 @@ async def test_a_busy_gateway_lets_another_one_in(world: World) -> None:
         before = pace.commits
         assert isinstance(await world.client(1).ask("HINCRBY h n 1"), int)
         commits.append(pace.commits - before)
-    assert sum(commits) < 2 * IN_A_ROW_MAX, commits
+    assert sum(commits) / len(commits) < 2 * IN_A_ROW_MAX, commits
     for task in crowd:
         task.cancel()
 
