@@ -2,6 +2,7 @@
 
 import { afterEach, expect, test, vi } from 'vitest'
 
+import { stat } from '../src/api/files'
 import { get, preservingTtl, put, type Value } from '../src/api/keys'
 import { bytesOf } from '../src/model/bytes'
 
@@ -22,6 +23,13 @@ test('a version round-trips exactly', async () => {
   expect(asked[1]?.get('if-match')).toBe(etag)
 })
 
+test('the ETag of a file is strong again after a proxy has weakened it', async () => {
+  vi.stubGlobal('sessionStorage', { getItem: () => null })
+  vi.stubGlobal('fetch', async () => new Response(null, { headers: { etag: 'W/"0a3a"' } }))
+
+  expect((await stat(bytesOf('key')))?.etag).toBe('"0a3a"')
+})
+
 /** Makes the node answer successive requests for a TTL; `undefined` stands for a missing key. */
 function ttlsAre(...ttls: (number | null | undefined)[]): void {
   vi.stubGlobal('sessionStorage', { getItem: () => null })
@@ -31,17 +39,21 @@ function ttlsAre(...ttls: (number | null | undefined)[]): void {
   })
 }
 
+test.each([60, null, undefined])('a write keeps a TTL that is set after the TTL was read as %s', async (ttl) => {
+  ttlsAre(ttl)
+  expect(await preservingTtl(bytesOf('key'), false, 5)()).toBe('keep')
+})
+
 test.each([
   [60, 'keep'],
   [null, null],
-])('a retry sends the same TTL as the first attempt (%s)', async (ttl, sent) => {
+])('a retry of the largest value sends the same TTL as the first attempt (%s)', async (ttl, sent) => {
   ttlsAre(ttl, ttl === null ? 60 : null)
-  const preserved = preservingTtl(bytesOf('key'), false)
+  const preserved = preservingTtl(bytesOf('key'), false, 1024 * 1024)
   expect([await preserved(), await preserved()]).toEqual([sent, sent])
 })
 
 test('a write does not recreate an expired key', async () => {
-  ttlsAre(undefined, undefined)
-  await expect(preservingTtl(bytesOf('key'), true)()).rejects.toMatchObject({ status: 412, sure: 'not-done' })
-  expect(await preservingTtl(bytesOf('key'), false)()).toBeNull()
+  ttlsAre(undefined)
+  await expect(preservingTtl(bytesOf('key'), true, 5)()).rejects.toMatchObject({ status: 412, sure: 'not-done' })
 })

@@ -12,7 +12,7 @@ export async function stat(key: Uint8Array): Promise<FileInfo | null> {
     return {
       size: Number(headers.get('content-length')),
       modified: new Date(headers.get('last-modified') ?? ''),
-      etag: headers.get('etag') ?? '',
+      etag: (headers.get('etag') ?? '').replace(/^W\//, ''), // a compressing proxy may have weakened it
     }
   } catch (error) {
     if (error instanceof Refused && error.status === 404) return null

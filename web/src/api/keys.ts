@@ -6,6 +6,7 @@ import { ask, Refused } from './http'
 
 export const PAGE_KEYS = 50
 const COUNT_TIMEOUT_MS = 120_000
+const KEEP_BYTES_MAX = 960 * 1024 // a write with `keep` has the size limit of a small transaction
 const OCTETS = 'application/octet-stream'
 
 export type Listed = { key: Uint8Array; version: number; isPrefix: boolean }
@@ -68,18 +69,20 @@ export type WriteTtl = number | 'keep' | null
 /**
  * Returns a function that chooses the TTL for one write, so that the write preserves the key's current TTL.
  *
- * It queries the node first, because a cluster with 0.2.0 nodes rejects `keep`, and keys without a TTL must
- * stay writable there. It remembers its choice, because a retry must repeat the request exactly.
+ * It chooses `keep` even if the key has no TTL, because another client can set one at any time without changing the
+ * version. The exception is a value that is too large for `keep` (`size` is in bytes), which is sent without it if the
+ * key has no TTL. It remembers its choice, because a retry must repeat the request exactly.
  *
  * If the key `hadTtl` and is gone, it throws a 412: the write would recreate the key without a TTL.
  */
-export function preservingTtl(key: Uint8Array, hadTtl: boolean): () => Promise<WriteTtl> {
+export function preservingTtl(key: Uint8Array, hadTtl: boolean, size: number): () => Promise<WriteTtl> {
+  const fits = key.length + size <= KEEP_BYTES_MAX
   let chosen: WriteTtl | undefined
   return async () => {
     if (chosen !== undefined) return chosen
     const current = await ttl(key)
     if (current === ABSENT && hadTtl) throw new Refused(412, 'expired', 'the key has expired or was deleted.', 'not-done')
-    chosen = typeof current === 'number' ? 'keep' : null
+    chosen = fits || typeof current === 'number' ? 'keep' : null
     return chosen
   }
 }

@@ -109,7 +109,7 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
   const save = (event: FormEvent) => {
     event.preventDefault()
     if (busy || wrong !== null || typeof value === 'string' || typeof recreatedTtl === 'string') return
-    const preserved = keys.preservingTtl(name, ttl.seconds !== null)
+    const preserved = keys.preservingTtl(name, ttl.seconds !== null, value.length)
     write(async (request) => {
       try {
         const sent = recreatedTtl ?? (await preserved())
@@ -139,7 +139,7 @@ export function KeyEditor({ name, heard, again, gone }: EditorProps) {
       return 'Deleted.'
     })
   const append = (piece: Uint8Array) => {
-    const preserved = keys.preservingTtl(name, ttl.seconds !== null)
+    const preserved = keys.preservingTtl(name, ttl.seconds !== null, piece.length)
     write(async (request) => {
       const version = await keys.append(name, piece, await preserved(), request)
       await load()

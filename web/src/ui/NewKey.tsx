@@ -30,7 +30,7 @@ export function NewKey({ made, cancel }: { made: (key: Uint8Array) => void; canc
     event.preventDefault()
     if (busy || key === null || key.length === 0 || wrongKey !== null || wrong !== null || typeof value === 'string') return
     if (typeof ttl === 'string') return
-    const preserved = keys.preservingTtl(key, false)
+    const preserved = keys.preservingTtl(key, false, value.length)
     write(async (request) => {
       try {
         await keys.put(key, value, only ? keys.ABSENT : null, ttl ?? (only ? null : await preserved()), request)
