@@ -24,14 +24,11 @@ from shardkv.errors import (
     NotAllowed,
     NotANumber,
     NotLoggedIn,
-    NotOneShard,
     OutcomeUnknown,
     Overloaded,
     RequestNameReused,
     SequenceReused,
     ShardKVError,
-    TokenExpired,
-    TooManyLogins,
     TransactionTooLong,
     ValueTooLong,
     VersionMismatch,
@@ -40,6 +37,7 @@ from shardkv.errors import (
 )
 from shardkv.file_errors import FileDamaged, FileIsThere, IsAFile, NoSuchFile, NotAFile
 from shardkv.http.limits import RETRY_SECONDS
+from shardkv.node.error_types import error_type
 
 MEDIA_TYPE: Final = "application/problem+json"
 NAMES_SECONDS: Final = 60.0
@@ -177,68 +175,44 @@ def problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
 
 
 def _problem_of(error: ShardKVError | ShardCtrlerError) -> Problem:
-    text = str(error)
+    name, text = error_type(error), str(error)
     match error:
-        case ValueTooLong():
-            return Problem(413, "value-too-long", f"{text}; {ANY_SIZE}")
-        case BatchTooLong():
-            return Problem(413, "batch-too-long", f"{text}; {ANY_SIZE}")
-        case TransactionTooLong():
-            return Problem(413, "transaction-too-long", f"{text}; {ANY_SIZE}")
+        case ValueTooLong() | BatchTooLong() | TransactionTooLong():
+            return Problem(413, name, f"{text}; {ANY_SIZE}")
         case CheckFailed():
-            return Problem(412, "check-failed", text, check=error.check)
-        case NotANumber():
-            return Problem(409, "not-a-number", text)
-        case NotOneShard():
-            return Problem(400, "not-one-shard", text)
+            return Problem(412, name, text, check=error.check)
         case KeyTooLong() if error.operation is None:
-            return Problem(414, "key-too-long", text)
+            return Problem(414, name, text)
         case InvalidArgument():
-            return Problem(400, "bad-request", text)
-        case IsAFile():
-            return Problem(409, "is-a-file", text)
-        case NotAFile():
-            return Problem(409, "not-a-file", text)
+            return Problem(400, name, text)
+        case NotANumber() | IsAFile() | NotAFile() | RequestNameReused() | SequenceReused():
+            return Problem(409, name, text)
         case NoSuchFile():
-            return Problem(404, "key-not-found", text)
-        case FileIsThere():
-            return Problem(412, "version-mismatch", text)
+            return Problem(404, name, text)
+        case FileIsThere() | VersionMismatch():
+            return Problem(412, name, text)
         case FileDamaged():
-            return Problem(500, "file-damaged", text)
-        case VersionMismatch():
-            return Problem(412, "version-mismatch", text)
+            return Problem(500, name, text)
         case DiskFull():
-            return Problem(507, "disk-full", text)
-        case TooManyLogins():
-            return Problem(429, "too-many-logins", text, retry_after(error.retry_seconds))
+            return Problem(507, name, text)
         case Overloaded():
-            return Problem(429, "overloaded", text, retry_after(error.retry_seconds))
+            return Problem(429, name, text, retry_after(error.retry_seconds))
         case NamesFull():
-            return Problem(429, "too-many-idempotency-keys", text, retry_after(NAMES_SECONDS))
+            return Problem(429, name, text, retry_after(NAMES_SECONDS))
         case WindowFull():
-            return Problem(429, "overloaded", text, retry_after())
-        case RequestNameReused():
-            return Problem(409, "idempotency-key-reused", text)
-        case SequenceReused():
-            return Problem(409, "request-id-reused", text)
+            return Problem(429, name, text, retry_after())
         case OutcomeUnknown() | ChangeUnknown():
-            return Problem(
-                504, "outcome-unknown", f"{text}; check whether it was applied before retrying"
-            )
-        case TokenExpired():
-            return Problem(401, "token-expired", text, _INVALID_TOKEN)
+            return Problem(504, name, f"{text}; check whether it was applied before retrying")
         case WrongLogin():
-            return Problem(401, "wrong-login", text, _INVALID_TOKEN)
+            return Problem(401, name, text, _INVALID_TOKEN)
         case NotLoggedIn():
-            return Problem(401, "login-required", text, ASK)
+            return Problem(401, name, text, ASK)
         case NotAllowed():
-            return Problem(403, "not-allowed", text, _INSUFFICIENT_SCOPE)
-        case ConfigChanged():
-            return Problem(409, "configuration-changed", text)
-        case ChangeRefused():
-            return Problem(409, "change-refused", text)
+            return Problem(403, name, text, _INSUFFICIENT_SCOPE)
+        case ConfigChanged() | ChangeRefused():
+            return Problem(409, name, text)
         case _:
-            return Problem(503, "unavailable", text, retry_after())
+            return Problem(503, name, text, retry_after())
 
 
 def no_such_path() -> Problem:

@@ -9,6 +9,7 @@ from shardkv.client.recipes.files import FileInfo
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, MIB
 from shardkv.node.auth.authorized_store import Store
+from shardkv.node.grpc_fields import check_known_fields
 from shardkv.node.uploads import CHUNKS_EACH, UploadSlots
 
 DOWNLOADS_MAX: Final = 64
@@ -42,6 +43,7 @@ class TypedFiles:
             out.expect = still
             request: kv.PutFileRequest | None = first
             while request is not None:
+                check_known_fields(request)
                 if request is not first and (request.key or request.HasField("if_version")):
                     raise InvalidArgument("only the first message may set key or if_version")
                 if len(request.data) > MIB:

@@ -52,6 +52,7 @@ from shardkv.node.auth.audit import AuditEvent
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.principal import Principal
+from shardkv.node.grpc_fields import check_known_fields
 from shardkv.node.grpc_files import TypedFiles
 from shardkv.node.range_deletes import RunningDelete, check_key_count
 from shardkv.protocol.admin import NodeStatus
@@ -224,6 +225,7 @@ class TypedService:
 
     @_translated
     async def put(self, request: kv.PutRequest, timeout: float) -> kv.PutReply:
+        check_known_fields(request)
         if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
         if request.consistency and _is_kept(request, if_version, _ttl(request), session):
@@ -242,6 +244,7 @@ class TypedService:
 
     @_translated
     async def append(self, request: kv.AppendRequest, timeout: float) -> kv.AppendReply:
+        check_known_fields(request)
         session = self._session(request)
         version = await self._clerk.append(
             request.key,
@@ -255,6 +258,7 @@ class TypedService:
 
     @_translated
     async def delete(self, request: kv.DeleteRequest, timeout: float) -> kv.DeleteReply:
+        check_known_fields(request)
         if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
         if request.consistency and _is_kept(request, if_version, session):
@@ -273,6 +277,7 @@ class TypedService:
     async def delete_many(
         self, request: kv.DeleteManyRequest, timeout: float
     ) -> kv.DeleteManyReply:
+        check_known_fields(request)
         check_key_count(len(request.keys))
         existed = await self._clerk.delete_many(request.keys, timeout=timeout)
         return kv.DeleteManyReply(existed=[existed[key] for key in request.keys])
@@ -283,6 +288,7 @@ class TypedService:
         """See `Clerk.delete_prefix`."""
         running: RunningDelete | None = None
         try:
+            check_known_fields(request)
             keys = selected_range(
                 request.prefix if request.HasField("prefix") else None,
                 request.start if request.HasField("start") else None,
@@ -309,6 +315,7 @@ class TypedService:
 
     @_translated
     async def batch(self, request: kv.BatchRequest, timeout: float) -> kv.BatchReply:
+        check_known_fields(request, *request.operations)
         session = self._session(request)
         operations = [_operation(at, one) for at, one in enumerate(request.operations)]
         versions = await self._clerk.batch(
@@ -318,6 +325,7 @@ class TypedService:
 
     @_translated
     async def transact(self, request: kv.TransactRequest, timeout: float) -> kv.TransactReply:
+        check_known_fields(request, *request.checks, *request.writes)
         session = self._session(request)
         checks = [_check(at, one) for at, one in enumerate(request.checks)]
         writes = [_write(at, one) for at, one in enumerate(request.writes)]
@@ -327,6 +335,7 @@ class TypedService:
 
     @_translated
     async def add(self, request: kv.AddRequest, timeout: float) -> kv.AddReply:
+        check_known_fields(request)
         number = request.number if request.HasField("number") else 1
         session = self._session(request)
         done = await self._clerk.txn(
@@ -446,11 +455,13 @@ class TypedService:
 
     @_translated
     async def expire(self, request: kv.ExpireRequest, timeout: float) -> kv.ExpireReply:
+        check_known_fields(request)
         found = await self._clerk.expire(request.key, request.ttl_seconds, timeout=timeout)
         return kv.ExpireReply(found=found)
 
     @_translated
     async def persist(self, request: kv.PersistRequest, timeout: float) -> kv.PersistReply:
+        check_known_fields(request)
         found = await self._clerk.persist(request.key, timeout=timeout)
         return kv.PersistReply(found=found)
 
@@ -463,6 +474,7 @@ class TypedService:
 
     @_translated
     async def renew(self, request: kv.RenewRequest, timeout: float) -> kv.RenewReply:
+        check_known_fields(request, *request.keys)
         keys = {one.key: RowVersion(one.version) for one in request.keys}
         if not 1 <= len(request.keys) <= RENEWED_MAX:
             raise InvalidArgument(f"Renew accepts 1 to {RENEWED_MAX} keys, not {len(request.keys)}")
@@ -507,6 +519,7 @@ class TypedService:
 
     @_translated
     async def merge(self, request: kv.MergeRequest, timeout: float) -> kv.MergeReply:
+        check_known_fields(request)
         if not request.seen:
             raise InvalidArgument("seen is required: pass the value returned by Copies")
         value = request.value if request.HasField("value") else None
