@@ -15,11 +15,12 @@ import os
 import secrets
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import redirect_stdout
 from hashlib import blake2b
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple
 
 import click
 
@@ -37,6 +38,7 @@ from shardkv.interchange.native import (
     canonical_line,
     starts_with_header,
 )
+from shardkv.interchange.omissions import Omission, warnings_for
 from shardkv.interchange.rows import ExportResult
 from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS
 from shardkv.limits import MIB
@@ -227,6 +229,12 @@ def _exists(name: str, directory: int) -> bool:
 _PROGRESS_SECONDS: Final = 0.5
 
 
+class _Summary(NamedTuple):
+    result: ExportResult
+    omitted: Counter[Omission]
+    seconds: float
+
+
 @click.command(
     "export",
     epilog="""\b
@@ -275,8 +283,9 @@ def export(
     The keys' siblings (see `shardkv merge`) are included. Keys with a TTL are skipped and counted,
     unless --keep-ttl exports them with their remaining time, which starts again at the import.
 
-    With --format, write the keys, values and TTLs to FILE for other programs, without files,
-    siblings or a checksum. CSV cells are escaped so that spreadsheets do not run them as formulas.
+    With --format, write the keys, values and TTLs to FILE for other programs, without a checksum.
+    Files, large Redis collections and siblings outside PREFIX are skipped and counted. CSV cells
+    are escaped so that spreadsheets do not run them as formulas.
     """
     to = place if place == STANDARD_OUTPUT else PathType().convert(place, None, None)
     if kind is not None:
@@ -290,21 +299,24 @@ def export(
                 err=True,
             )
     if open_file(to) != 1:
-        _tell(request, *run(work))
+        _print_summary(request, run(work))
         return
     try:
         summary = run(work)
     except OSError as error:
         raise output.lost(error) from error
     with redirect_stdout(sys.stderr):
-        _tell(request, *summary)
+        _print_summary(request, summary)
 
 
-def _tell(request: Request, result: ExportResult, seconds: float) -> None:
-    rows, size, left_out, files = result
+def _print_summary(request: Request, summary: _Summary) -> None:
+    (rows, size, left_out, files), omitted, seconds = summary
+    for warning in warnings_for(omitted):
+        click.echo(f"shardkv export: warning: {warning}", err=True)
     if request.as_json:
         fields = {"rows": rows, "bytes": size, "left_out": left_out, "seconds": round(seconds, 3)}
-        print_json(fields | ({"files_left_out": files} if files else {}))
+        counts = {"files": files} | {why.name.lower(): count for why, count in omitted.items()}
+        print_json(fields | {f"{name}_left_out": count for name, count in counts.items() if count})
         return
     rate = rows / seconds if seconds else 0.0
     sys.stdout.write(f"{rows} keys, {size} bytes in {seconds:.1f} s ({rate:.0f}/s)\n")
@@ -316,43 +328,61 @@ def _tell(request: Request, result: ExportResult, seconds: float) -> None:
 
 async def _export_plain(
     request: Request, prefix: bytes, to: str | Path, how: ReadOptions, kind: str, keep_ttl: bool
-) -> tuple[ExportResult, float]:
+) -> _Summary:
     from shardkv.client.import_export import export_rows
 
     started = time.monotonic()
     async with request.store() as store:
-        rows = store.list_for_export(prefix, **how)
         with _progress_line() as show:
-            result = await export_rows(store, rows, to, kind, keep_ttl=keep_ttl, advance=show)
-    return result, time.monotonic() - started
+            result, omitted = await export_rows(
+                store, prefix, to, kind, keep_ttl=keep_ttl, advance=show, **how
+            )
+    return _Summary(result, omitted, time.monotonic() - started)
 
 
 async def _export(
     request: Request, prefix: bytes, to: str | Path, how: ReadOptions, keep_ttl: bool
-) -> tuple[ExportResult, float]:
+) -> _Summary:
+    started = time.monotonic()
+    async with request.store() as store:
+        with ExportWriter(to, prefix, keep_ttl=keep_ttl) as writer, _progress_line() as show:
+            listing = store.list_for_export(prefix, **how)
+            rows = with_siblings(request, store, prefix, True, how, listing)
+            result, omitted = await write_rows(store, rows, writer, keep_ttl=keep_ttl, show=show)
+    return _Summary(result, omitted, time.monotonic() - started)
+
+
+async def write_rows(
+    store: "Clerk",
+    rows: AsyncIterator[Listed],
+    writer: ExportWriter,
+    *,
+    keep_ttl: bool,
+    show: Callable[[int, int], None] = lambda rows, size: None,
+) -> tuple[ExportResult, Counter[Omission]]:
+    """Export listed rows with the contents of their files and collections, and finish the file."""
+    from shardkv.client.export_filter import ExportFilter
     from shardkv.client.import_export import with_ttls
     from shardkv.protocol.files import is_head
     from shardkv.redis.segment_export import SegmentExporter
 
-    started, left_out = time.monotonic(), 0
-    async with request.store() as store:
-        segments = SegmentExporter(store)
-        with ExportWriter(to, prefix, keep_ttl=keep_ttl) as writer, _progress_line() as show:
-            listing = store.list_for_export(prefix, **how)
-            rows = with_siblings(request, store, prefix, True, how, listing)
-            async for row, ttl in with_ttls(store, rows):
-                if ttl is not None and (not keep_ttl or is_head(row.value)):
-                    left_out += 1
-                elif is_head(row.value):
-                    await _add_file(store, row.key, writer)
-                else:
-                    async for each in segments.complete(row):
-                        writer.add(each, ttl if each.key == row.key else None)
-                        if writer.is_full:
-                            await asyncio.to_thread(writer.flush_rows)
-                show(writer.rows, writer.bytes)
-            await asyncio.to_thread(writer.finish)
-    return ExportResult(writer.rows, writer.bytes, left_out, 0), time.monotonic() - started
+    selection, segments = ExportFilter(store, keep_ttl=keep_ttl), SegmentExporter(store)
+    async for row, ttl in with_ttls(store, rows):
+        if is_head(row.value):
+            if ttl is None:
+                await _add_file(store, row.key, writer)
+            else:  # The format has no TTL for a file.
+                selection.skipped_ttl += 1
+        elif await selection.admits(row, ttl):
+            async for each, its_ttl in segments.complete(row, ttl):
+                if selection.admits_ttl(its_ttl):
+                    writer.add(each, its_ttl)
+                if writer.is_full:
+                    await asyncio.to_thread(writer.flush_rows)
+        show(writer.rows, writer.bytes)
+    await asyncio.to_thread(writer.finish)
+    selection.omit(Omission.INCOMPLETE, segments.damaged)
+    return ExportResult(writer.rows, writer.bytes, selection.skipped_ttl, 0), selection.omitted()
 
 
 async def _add_file(store: "Clerk", key: bytes, writer: "ExportWriter") -> None:

@@ -6,7 +6,8 @@ import shlex
 import stat
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,16 +29,16 @@ from shardkv.cli.options import single_option
 from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.errors import InvalidArgument, KeyTooLong, NotAllowed, ShardKVError, ValueTooLong
 from shardkv.interchange.native import (
-    BadExport,
     ExpiringRow,
     FilePart,
     read_export,
     starts_with_header,
     ttl_of,
 )
+from shardkv.interchange.omissions import Omission, warnings_for
 from shardkv.interchange.redis_segments import CollectionSurvey
 from shardkv.interchange.rows import ImportOptions, MalformedFile, UnknownFormat
-from shardkv.interchange.source import Source, rereadable
+from shardkv.interchange.source import Source, check_export, rereadable
 from shardkv.interchange.writers import WRITERS
 from shardkv.limits import MIB, VALUE_BYTES_MAX
 from shardkv.types import Version
@@ -46,6 +47,7 @@ from shardkv.util.text import shown
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
     from shardkv.client.recipes.files import Files
+    from shardkv.client.row_import import RowImporter
 
 FILES_IN_FLIGHT_MAX: Final = 128
 BYTES_IN_FLIGHT_MAX: Final = 16 * MIB
@@ -68,6 +70,10 @@ class ImportProgress:
     bytes: int = 0
     skipped: list[Skipped] = field(default_factory=list)
     seconds: float = 0.0
+    duplicates: int = 0
+    """Number of rows whose key appears on an earlier row."""
+    empty_keys: int = 0
+    omitted: Counter[Omission] = field(default_factory=Counter)
 
 
 @click.command(
@@ -88,6 +94,11 @@ Examples:
 @single_option("--encoding", metavar="NAME", help="Text encoding, such as windows-1250.")
 @single_option("--separator", metavar="CHAR", help="CSV separator: one character, or `tab`.")
 @click.option("--header/--no-header", default=None, help="Whether the first CSV row is a header.")
+@click.option(
+    "--quotes/--no-quotes",
+    default=None,
+    help="Whether double quotes enclose CSV cells, or are ordinary characters.",
+)
 @single_option(
     "--key-field",
     "--key-column",
@@ -102,6 +113,12 @@ Examples:
 )
 @single_option(
     "--ttl-field", "--ttl-column", metavar="NAME", help="Field or column of the TTL in seconds."
+)
+@click.option("--skip-empty-keys", is_flag=True, help="Skip and count rows with an empty key.")
+@click.option(
+    "--skip-incomplete",
+    is_flag=True,
+    help="Skip and count large Redis collections whose segments are missing.",
 )
 @cluster_options
 def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
@@ -122,7 +139,7 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
     Any other FILE is CSV, JSON Lines, a JSON array of records, or a JSON object that maps keys to
     values. The format, encoding, separator and header are detected, and the fields default to
     `key` and `value`. The whole file is checked first: an invalid row is reported by line number,
-    and nothing is written.
+    and nothing is written. The last row for a key wins, and a warning counts the duplicates.
     """
     from shardkv.cli.failures import refused, usage_error
 
@@ -139,11 +156,15 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
         what = "keys"
         with rereadable(0 if place == "-" else source) as file:
             if starts_with_header(file, options):
-                work = _import_export(request, source, file, os.fsencode(prefix))
+                work = _import_export(request, source, file, os.fsencode(prefix), options)
             else:
-                work = _import_rows(request, _validated(source, file, os.fsencode(prefix), options))
+                rows = _validated(source, file, os.fsencode(prefix), options)
+                work = _import_rows(request, source, rows, os.fsencode(prefix), options)
             tally = run(work, write=True)
+    _warn(warnings_for(tally.omitted))
     if request.as_json:
+        counts = {f"{why.name.lower()}_left_out": count for why, count in tally.omitted.items()}
+        counts |= {"duplicates": tally.duplicates, "empty_keys": tally.empty_keys}
         print_json(
             {
                 "files": tally.files,
@@ -151,6 +172,7 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
                 "seconds": round(tally.seconds, 3),
                 "skipped": [str(one) for one in tally.skipped],
             }
+            | {name: count for name, count in counts.items() if count}
         )
     else:
         rate = tally.files / tally.seconds if tally.seconds else 0.0
@@ -187,65 +209,84 @@ async def _import(request: Request, directory: Path, prefix: bytes) -> ImportPro
 
 
 async def _import_export(
-    request: Request, source: Path, file: BinaryIO, prefix: bytes
+    request: Request, source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions
 ) -> ImportProgress:
     from shardkv.cli.failures import refused
+    from shardkv.client.import_export import prepare_import
 
     try:
-        total, survey = await asyncio.to_thread(_survey, file)
-    except BadExport as error:
+        export = await asyncio.to_thread(check_export, file, prefix)
+    except MalformedFile as error:
         raise refused(f"{shown(str(source))}: {error}; nothing was written") from None
     async with request.store(writes=True) as store:
-        with progress(total) as advance:
-            return await put_rows(store, read_export(file), prefix, advance, store.files, survey)
+        with _refusing(source):
+            writer = await prepare_import(store, export, prefix, options)
+        with progress(export.rows) as advance:
+            return await put_rows(store, read_export(file), prefix, advance, store.files, writer)
 
 
-def _survey(file: BinaryIO) -> tuple[int, CollectionSurvey]:
-    """Check a whole export, and return its number of keys and a survey of its collections."""
-    total, survey = 0, CollectionSurvey()
-    for row in read_export(file):
-        total += not getattr(row, "at", 0)
-        if not isinstance(row, FilePart):
-            survey.add(row[0], row[1])
-    return total, survey
+@contextmanager
+def _refusing(source: Path) -> Iterator[None]:
+    """Report a file that is found to be malformed before anything is written."""
+    from shardkv.cli.failures import Exit, Failure
 
-
-def _validated(source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions) -> Source:
-    """Check a whole CSV or JSON file, and print the assumptions that were needed to read it."""
-    from shardkv.cli.failures import Exit, Failure, usage_error
-
-    name = shown(str(source))
-    assumptions: list[str] = []
     try:
-        rows = Source(file, source.name, prefix, options, assumptions.append)
+        yield
     except MalformedFile as error:
-        message = f"{name}: {error}; nothing was written"
+        message = f"{shown(str(source))}: {error}; nothing was written"
         if isinstance(error, UnknownFormat):
             message += (
                 f". To store the file itself, run: shardkv put KEY - < {shlex.quote(str(source))}"
             )
         raise Failure(Exit.REFUSED, message, MalformedFile.__name__) from None
+
+
+def _validated(source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions) -> Source:
+    """Check a whole CSV or JSON file, and print the assumptions that were needed to read it."""
+    from shardkv.cli.failures import usage_error
+
+    assumptions: list[str] = []
+    try:
+        with _refusing(source):
+            rows = Source(file, source.name, prefix, options, assumptions.append)
     except InvalidArgument as error:
         raise usage_error(str(error)) from None
-    for assumption in assumptions:
-        click.echo(f"shardkv import: warning: {assumption}", err=True)
+    _warn(assumptions)
     return rows
 
 
-async def _import_rows(request: Request, source: Source) -> ImportProgress:
-    from shardkv.client.import_export import Importer
+def _warn(messages: Iterable[str]) -> None:
+    for message in messages:
+        click.echo(f"shardkv import: warning: {message}", err=True)
+
+
+async def _import_rows(
+    request: Request, source: Path, rows: Source, prefix: bytes, options: ImportOptions
+) -> ImportProgress:
+    from shardkv.client.import_export import Importer, duplicates_warning, prepare_import
 
     async with request.store(writes=True) as store:
+        with _refusing(source):
+            writer = await prepare_import(store, rows, prefix, options)
+        if rows.duplicates:
+            _warn([duplicates_warning(rows)])
         started = time.monotonic()
-        with progress(source.rows) as advance:
-            importer = Importer(store, advance)
+        with progress(rows.rows) as advance:
+            importer = Importer(store, writer, advance)
             try:
                 with _reporting(lambda: f"{importer.progress()}. A write failed"):
-                    await importer.write(source)
+                    await importer.write(rows)
             except asyncio.CancelledError:
                 click.echo(f"shardkv import: {importer.progress()}", err=True)
                 raise
-    return ImportProgress(importer.rows, importer.size, seconds=time.monotonic() - started)
+    return ImportProgress(
+        importer.rows - rows.duplicates - writer.omitted.total(),
+        importer.size,
+        seconds=time.monotonic() - started,
+        duplicates=rows.duplicates,
+        empty_keys=rows.empty_keys,
+        omitted=writer.omitted,
+    )
 
 
 async def put_rows(
@@ -254,17 +295,18 @@ async def put_rows(
     prefix: bytes = b"",
     advance: Callable[[int], None] = lambda _: None,
     files: "Files | None" = None,
-    survey: CollectionSurvey | None = None,
+    writer: "RowImporter | None" = None,
 ) -> ImportProgress:
-    """Write each row, limiting the number of rows and bytes in flight.
+    """Write each row of a validated export, limiting the number of rows and bytes in flight.
 
     Args:
         files: The destination for rows that are file parts.
-        survey: The Redis collections among the rows, if there are any.
+        writer: The result of `prepare_import`. It is required if the rows have Redis collections.
     """
     from shardkv.client.row_import import RowImporter
 
-    importer, tally = RowImporter(store, prefix, survey or CollectionSurvey()), ImportProgress()
+    importer = writer or RowImporter(store, prefix, CollectionSurvey())
+    tally = ImportProgress(omitted=importer.omitted)
     room = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
     started = time.monotonic()
 
@@ -296,12 +338,9 @@ async def put_rows(
                 key, value = row[0], row[1]
                 await room.take(len(value))  # Under the lock, so that the writes start in order.
             try:
-                await importer.put(key, value, ttl_of(row))
-            except KeyTooLong as error:  # The prefix made the key too long.
-                tally.skipped.append(skipped_for(key, error))
-            else:
-                tally.files += 1
-                tally.bytes += len(value)
+                if await importer.put(key, value, ttl_of(row)):
+                    tally.files += 1
+                    tally.bytes += len(value)
             finally:
                 await room.give_back(len(value))
             advance(1)

@@ -11,29 +11,11 @@ import click
 from shardkv.cli.options import ReadOptions
 from shardkv.cli.request import Request
 from shardkv.errors import NotAllowed
-from shardkv.limits import KEY_BYTES_MAX
-from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.lists import Listed
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
-
-
-async def unlisted_siblings(
-    store: "Clerk", prefix: bytes, values: bool, how: ReadOptions
-) -> AsyncIterator[Listed]:
-    """Yield the siblings of keys with this prefix that a list of the prefix does not include.
-
-    Raises:
-        NotAllowed: The user may not list them.
-    """
-    if not 0 < len(prefix) < KEY_BYTES_MAX:
-        return
-    async for row in store.list(b"{" + prefix, values=values, **how):
-        key = original_of(row.key)
-        if key is not None and key.startswith(prefix) and not row.key.startswith(prefix):
-            yield row
 
 
 async def with_siblings(
@@ -49,10 +31,12 @@ async def with_siblings(
     Args:
         listing: The keys with this prefix. Defaults to a plain listing.
     """
+    from shardkv.client.export_listing import unlisted_siblings
+
     async for row in listing or store.list(prefix, values=values, **how):
         yield row
     try:
-        async for row in unlisted_siblings(store, prefix, values, how):
+        async for row in unlisted_siblings(store, prefix, values, **how):
             yield row
     except NotAllowed:
         if await _takes_hinted_writes(request, prefix):
@@ -65,8 +49,10 @@ async def with_siblings(
 
 async def warn_of_unlisted(store: "Clerk", prefix: bytes, how: ReadOptions) -> None:
     """Warn if a plain listing of the prefix omitted siblings."""
+    from shardkv.client.export_listing import unlisted_siblings
+
     try:
-        count = sum([1 async for _ in unlisted_siblings(store, prefix, False, how)])
+        count = sum([1 async for _ in unlisted_siblings(store, prefix, False, **how)])
     except NotAllowed:
         return  # the user asked only for the keys; `--all` explains the missing permission
     if count:

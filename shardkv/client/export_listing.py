@@ -1,13 +1,22 @@
-"""A listing that marks the keys without a TTL, for exports (`protocol/export_pages.py`)."""
+"""The listings that an export needs.
+
+One marks the keys without a TTL (`protocol/export_pages.py`), and one finds their siblings.
+"""
 
 from collections.abc import AsyncIterator, Sequence
+from typing import TYPE_CHECKING, Any
 
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.listing import NO_RUN, ListOptions, Lists, PageFetcher, SortedRun, visible
+from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.export_pages import LIST_EXPORT, decode_export_page
+from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.lists import LIST, Listed, ListFrame, ListReply, encode_list
+
+if TYPE_CHECKING:
+    from shardkv.client.clerk import Clerk
 
 
 class _ExportFetcher(PageFetcher):
@@ -33,4 +42,23 @@ async def list_for_export(lists: Lists, way: ListOptions) -> AsyncIterator[Liste
     pages = _ExportFetcher(lists.network, way)
     async for rows in visible(pages, await lists.shards_of(pages, way.prefix), way.prefix):
         for row in rows:
+            yield row
+
+
+async def unlisted_siblings(
+    store: "Clerk", prefix: bytes, values: bool, **how: Any
+) -> AsyncIterator[Listed]:
+    """Yield the siblings of keys with this prefix that a list of the prefix does not include.
+
+    Args:
+        how: The read options of `Clerk.list`.
+
+    Raises:
+        NotAllowed: The user may not list them.
+    """
+    if not 0 < len(prefix) < KEY_BYTES_MAX:
+        return
+    async for row in store.list(b"{" + prefix, values=values, **how):
+        key = original_of(row.key)
+        if key is not None and key.startswith(prefix) and not row.key.startswith(prefix):
             yield row

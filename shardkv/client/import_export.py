@@ -8,17 +8,21 @@ import errno
 import os
 import re
 import warnings
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, TypeVar
 
+from shardkv.client.export_filter import ExportFilter
+from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.row_import import RowImporter
 from shardkv.client.txn.ttl_client import NO_TTL
-from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.errors import InvalidArgument, NotAllowed, ShardKVError
 from shardkv.file_errors import IsAFile
 from shardkv.interchange import native
-from shardkv.interchange.redis_segments import CollectionSurvey
+from shardkv.interchange.omissions import Omission, warnings_for
+from shardkv.interchange.redis_segments import parse_head
 from shardkv.interchange.rows import (
     ExportResult,
     ImportOptions,
@@ -26,9 +30,9 @@ from shardkv.interchange.rows import (
     MalformedFile,
     Record,
 )
-from shardkv.interchange.source import Source, rereadable
+from shardkv.interchange.source import CheckedExport, Source, check_export, rereadable
 from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, check_format
-from shardkv.limits import KEY_BYTES_MAX, MIB
+from shardkv.limits import MIB
 from shardkv.protocol.export_pages import PermanentRow
 from shardkv.protocol.files import is_head
 from shardkv.protocol.lists import Listed
@@ -45,15 +49,20 @@ BATCH_BYTES: Final = 8 * MIB
 _KEYWORDS: Final = {
     "--header": "header=True",
     "--no-header": "header=False",
+    "--quotes": "quotes=True",
+    "--no-quotes": "quotes=False",
+    "--skip-empty-keys": "skip_empty_keys=True",
+    "--skip-incomplete": "skip_incomplete=True",
     "--no-keep-ttl": "keep_ttl=False",
     "--format": "format=",
     "--encoding": "encoding=",
     "--separator": "separator=",
     "--key-field": "key_field=",
     "--value-field": "value_field=",
+    "--ttl-field": "ttl_field=",
 }
 """The Python spelling of the command-line options that messages recommend."""
-_OPTION: Final = re.compile(rf"({'|'.join(_KEYWORDS)})(?: (jsonl|utf-16-le|windows-1250))?")
+_OPTION: Final = re.compile(rf"({'|'.join(_KEYWORDS)})(?: (jsonl?|utf-16-le|windows-1250))?")
 
 
 class RowToExport(NamedTuple):
@@ -65,40 +74,35 @@ class Importer:
     """Writes rows in consecutive batches, so that the last row for a key determines its value.
 
     Args:
+        writer: The writer of single rows, from `prepare_import`.
         advance: Called with the number of rows in each batch that was written.
+
+    Attributes:
+        rows: The number of rows so far, including those that `writer` omitted.
     """
 
-    def __init__(self, store: "Clerk", advance: Callable[[int], None] = lambda _: None) -> None:
-        self._store, self._advance = store, advance
+    def __init__(
+        self, store: "Clerk", writer: RowImporter, advance: Callable[[int], None] = lambda _: None
+    ) -> None:
+        self._store, self._writer, self._advance = store, writer, advance
         self._batch: Sequence[Record] = ()
         self.rows = self.size = 0
 
     async def write(self, records: Iterable[Record]) -> None:
         """Write the rows. After an error, `progress` describes the state of the store."""
-
-        def put_latest(batch: Sequence[Record]) -> Iterable[Awaitable[object]]:
-            latest = {record.key: record for record in batch}
-            return [self._store.put(key, value, ttl=ttl) for _, key, value, ttl in latest.values()]
-
-        await self._write(records, put_latest)
-
-    async def _write(
-        self,
-        records: Iterable[Record],
-        put: Callable[[Sequence[Record]], Iterable[Awaitable[object]]],
-    ) -> None:
         rest = iter(records)
         while batch := await asyncio.to_thread(_next_batch, rest):
             self._batch = batch
-            await _all(put(batch))
+            latest = {record.key: record for record in batch}
+            await _all(self._writer.put(key, value, ttl) for _, key, value, ttl in latest.values())
             self._batch = ()
             self.rows += len(batch)
             self.size += sum(len(record.value) for record in batch)
             self._advance(len(batch))
 
-    async def write_export(self, file: BinaryIO, prefix: bytes, survey: CollectionSurvey) -> None:
+    async def write_export(self, file: BinaryIO, prefix: bytes) -> None:
         """Write the rows and files of a validated export in the checksummed format."""
-        rows, importer = native.read_export(file), RowImporter(self._store, prefix, survey)
+        rows = native.read_export(file)
         parts: list[native.FilePart] = []
 
         def until_next_file() -> Iterator[Record]:
@@ -108,10 +112,7 @@ class Importer:
                     return
                 yield Record(0, row.key, row.value, native.ttl_of(row))
 
-        def put_all(batch: Sequence[Record]) -> Iterable[Awaitable[object]]:
-            return [importer.put(key, value, ttl) for _, key, value, ttl in batch]
-
-        await self._write(until_next_file(), put_all)
+        await self.write(until_next_file())
         while parts:
             part = parts.pop()
             async with self._store.files.open(prefix + part.key, "wb") as out:
@@ -122,7 +123,7 @@ class Importer:
                     await out.write(following.data)
             self.rows += 1
             self.size += part.size
-            await self._write(until_next_file(), put_all)
+            await self.write(until_next_file())
 
     def progress(self) -> str:
         """Describe what an import that stopped early has written."""
@@ -132,6 +133,29 @@ class Importer:
         first, last = self._batch[0].line, self._batch[-1].line
         lines = f" (lines {first} to {last})" if first else ""
         return f"{written}, the next {len(self._batch)}{lines} may have been, and no later row was"
+
+
+async def prepare_import(
+    store: "Clerk", source: Source | CheckedExport, prefix: bytes, options: ImportOptions
+) -> RowImporter:
+    """Return the writer for the rows of a validated file. Nothing is written yet.
+
+    Raises:
+        MalformedFile: The file has a large Redis collection that cannot be restored.
+    """
+    keeps_segments = isinstance(source, CheckedExport) and source.keeps_segments
+    writer = RowImporter(store, prefix, source.survey, keeps_segments)
+    await writer.prepare(
+        reads_store=isinstance(source, CheckedExport), skip_incomplete=options.skip_incomplete
+    )
+    return writer
+
+
+def duplicates_warning(source: Source) -> str:
+    return (
+        f"{source.duplicates} of the {source.rows} rows are duplicates of an earlier key; the last "
+        "row for each key wins"
+    )
 
 
 def _next_batch(records: Iterator[Record]) -> list[Record]:
@@ -187,7 +211,7 @@ async def _current_rows(store: "Clerk", page: Sequence[Listed]) -> list[RowToExp
     rows = [
         RowToExport(row, None) if isinstance(row, PermanentRow) else next(checked) for row in page
     ]
-    return [row for row in rows if row is not None and row.ttl != 0]
+    return [row for row in rows if row is not None]
 
 
 async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:
@@ -202,33 +226,41 @@ async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:
 
 async def export_rows(
     store: "Clerk",
-    rows: AsyncIterator[Listed],
+    prefix: bytes,
     place: str | Path,
     format: str,
     *,
     keep_ttl: bool,
     overwrite: bool = False,
     advance: Callable[[int, int], None] = lambda rows, size: None,
-) -> ExportResult:
-    """Write listed rows to a stream, or to a file that appears only when it is complete.
+    **how: Any,
+) -> tuple[ExportResult, Counter[Omission]]:
+    """Write the keys with a prefix to a stream, or to a file that appears only when it is complete.
 
     Args:
         advance: Called with the number of rows and bytes so far.
+        how: The read options of `Clerk.list`.
+
+    Returns:
+        The result, and the number of other rows that were left out, by reason.
     """
     writer = WRITERS[check_format(format)]()
     if not overwrite:
         _check_absent(place)
-    count = size = skipped_ttl = skipped_files = 0
+    selection = ExportFilter(store, keep_ttl=keep_ttl)
+    count = size = skipped_files = 0
     with ExitStack() as stack:
         out = writing(place)
         stack.callback(out.discard)
         buffer = bytearray(writer.begin())
-        async for row, ttl in with_ttls(store, rows):
+        async for row, ttl in with_ttls(store, store.list_for_export(prefix, **how)):
             assert row.value is not None, "exported rows must include values"
             if is_head(row.value):
                 skipped_files += 1
-            elif ttl is not None and not keep_ttl:
-                skipped_ttl += 1
+            elif not await selection.admits(row, ttl):
+                continue
+            elif parse_head(row.value) is not None:
+                selection.omit(Omission.COLLECTIONS)
             else:
                 buffer += writer.row(row.key, row.value, ttl)
                 count += 1
@@ -236,10 +268,14 @@ async def export_rows(
                 await asyncio.to_thread(out.write, buffer)
                 size, buffer = size + len(buffer), bytearray()
                 advance(count, size)
+        with suppress(NotAllowed):  # The export needs no permission beyond its prefix.
+            async for _ in unlisted_siblings(store, prefix, False, **how):
+                selection.omit(Omission.SIBLINGS)
         buffer += writer.end()
         await asyncio.to_thread(out.write, buffer)
         await asyncio.to_thread(out.finish)
-    return ExportResult(count, size + len(buffer), skipped_ttl, skipped_files)
+    result = ExportResult(count, size + len(buffer), selection.skipped_ttl, skipped_files)
+    return result, selection.omitted()
 
 
 def _check_absent(place: str | Path) -> None:
@@ -264,19 +300,22 @@ async def export_file(
             f"cannot tell the format from the name {quoted(place.name)}; use the extension .csv, "
             ".jsonl or .json, or pass format="
         )
-    rows = store.list_for_export(prefix)
     try:
-        return await export_rows(store, rows, place, format, keep_ttl=keep_ttl, overwrite=overwrite)
+        result, omitted = await export_rows(
+            store, prefix, place, format, keep_ttl=keep_ttl, overwrite=overwrite
+        )
     except InvalidArgument as error:
         error.args = (_with_keywords(str(error)),)
         raise
+    _warn(os.fspath(path), warnings_for(omitted))
+    return result
 
 
 async def import_file(
     store: "Clerk", path: str | os.PathLike[str], prefix: bytes, options: ImportOptions
 ) -> ImportResult:
     """Implement `Clerk.import_file`."""
-    name, importer = os.fspath(path), Importer(store)
+    name = os.fspath(path)
     assumptions: list[str] = []
     with ExitStack() as stack:
         file = await asyncio.to_thread(stack.enter_context, rereadable(name))
@@ -284,41 +323,37 @@ async def import_file(
             source = await asyncio.to_thread(
                 _validate, file, name, prefix, options, assumptions.append
             )
+            writer = await prepare_import(store, source, prefix, options)
         except MalformedFile as error:
             error.args = (f"{shown(name)}: {_with_keywords(str(error))}; nothing was written",)
             raise
-        for assumption in assumptions:
-            warnings.warn(f"{shown(name)}: {_with_keywords(assumption)}", stacklevel=3)
+        if isinstance(source, Source) and source.duplicates:
+            assumptions.append(duplicates_warning(source))
+        _warn(name, assumptions)
+        importer = Importer(store, writer)
         try:
             if isinstance(source, Source):
                 await importer.write(source)
             else:
-                await importer.write_export(file, prefix, source)
+                await importer.write_export(file, prefix)
         except (ShardKVError, OSError) as error:
             error.add_note(f"import incomplete: {importer.progress()}")
             raise
-    return ImportResult(importer.rows, importer.size)
+    _warn(name, warnings_for(writer.omitted))
+    return ImportResult(importer.rows - writer.omitted.total(), importer.size)
 
 
 def _validate(
     file: BinaryIO, name: str, prefix: bytes, options: ImportOptions, warn: Callable[[str], None]
-) -> Source | CollectionSurvey:
-    """Check a whole file, and return its rows.
+) -> Source | CheckedExport:
+    if native.starts_with_header(file, options):
+        return check_export(file, prefix)
+    return Source(file, name, prefix, options, warn)
 
-    For the checksummed format, return a survey of its Redis collections instead.
-    """
-    if not native.starts_with_header(file, options):
-        return Source(file, name, prefix, options, warn)
-    survey = CollectionSurvey()
-    try:
-        for row in native.read_export(file):
-            if len(native.prefixed(prefix, row.key)) > KEY_BYTES_MAX:
-                raise MalformedFile(f"with the prefix, key {quoted(row.key)} is too long")
-            if not isinstance(row, native.FilePart):
-                survey.add(row.key, row.value)
-    except native.BadExport as error:
-        raise MalformedFile(str(error)) from None
-    return survey
+
+def _warn(name: str, messages: Iterable[str]) -> None:
+    for message in messages:
+        warnings.warn(f"{shown(name)}: {_with_keywords(message)}", stacklevel=4)
 
 
 def _with_keywords(message: str) -> str:

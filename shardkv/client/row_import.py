@@ -1,108 +1,198 @@
-"""Writes the rows of an export, so that each large Redis collection appears atomically.
+"""Writes the rows of a file, so that each large Redis collection appears whole or not at all.
 
 **Invariant: an imported head has all of its segments, and shares none with another collection.**
 The exported collection may still exist, under any name, and its writers delete segments. The import
-therefore stores the segments under a new home. It then follows the protocol of
-`shardkv/redis/segment_staging.py`: it creates the home, writes the segments, and commits the head
-only if the garbage collector has not touched the home in the meantime.
+therefore never overwrites a segment or a home. It gives each head a new home, and follows the
+protocol of `shardkv/redis/segment_staging.py`: it creates the home, writes the segments, and
+commits the head only if the garbage collector has not touched the home in the meantime. The commit
+waits for the last segment, because a file may have its rows in any order.
 
-In an export of version 0.3.0, a head may precede its segments. It is then written first. If the
-export has only the head or only the segments, the other part may be in the store or in another
-file, so those rows keep their names.
+Version 0.3.0 exported a head and its segments under different prefixes. In the checksummed format,
+a segment that the file lacks is therefore copied from the store if it still exists there. Segments
+are immutable, so the copy is what the export would have contained.
+
+Every write states its TTL, so a replaced key never passes its own on.
 """
 
 import asyncio
+from collections import Counter
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
+from shardkv.client.export_filter import collection_home
 from shardkv.errors import Unavailable, VersionMismatch
 from shardkv.interchange.native import prefixed
-from shardkv.interchange.redis_segments import CollectionSurvey, Head, home_of_key, parse_head
+from shardkv.interchange.omissions import Omission, omission_of
+from shardkv.interchange.redis_segments import (
+    CollectionSurvey,
+    Head,
+    home_key,
+    home_of_key,
+    parse_head,
+    parse_segment,
+    segment_key,
+)
+from shardkv.interchange.rows import IncompleteCollection
 from shardkv.types import Put
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
 
-ID_DIGITS: Final = 16
-
-
-class _NewHome:
-    """The home under which one collection is imported."""
-
-    def __init__(self, key: bytes) -> None:
-        self.key = key
-        self.version: int | None = None
-        self.creating = asyncio.Lock()
-        self.writes: list[asyncio.Event] = []
-        """The writes that are in flight. Each event is set when its write ends."""
-        self.failure: BaseException | None = None
-
 
 class RowImporter:
-    """Writes the rows of one export. Calls may overlap, but must start in the order of the rows.
+    """Writes the rows of one file. Call `prepare` first. Calls of `put` may overlap.
 
     Args:
         prefix: The prefix to add to every key.
-        survey: The collections in the export. Other keys that look like segments are ordinary rows.
+        survey: The collections in the file.
+        keeps_segments: Whether to restore segments that have no head in the file, where they are
+            absent from the store. By default they are skipped.
+
+    Attributes:
+        omitted: The number of rows that were not written, by reason.
     """
 
-    def __init__(self, store: "Clerk", prefix: bytes, survey: CollectionSurvey) -> None:
+    def __init__(
+        self, store: "Clerk", prefix: bytes, survey: CollectionSurvey, keeps_segments: bool = False
+    ) -> None:
         self._store, self._prefix, self._survey = store, prefix, survey
-        self._new_homes: dict[bytes, _NewHome] = {}
+        self._keeps_segments = keeps_segments
+        self._collections: dict[bytes, dict[tuple[bytes, Head], _NewCollection]] = {}
+        """The collections to restore, by their home in the file and then by their row."""
+        self.omitted: Counter[Omission] = Counter()
 
-    async def put(self, key: bytes, value: bytes, ttl: float | None) -> None:
-        """Write a row.
+    async def prepare(self, *, reads_store: bool, skip_incomplete: bool) -> None:
+        """Check that every collection can be restored. Nothing is written.
+
+        Args:
+            reads_store: Whether segments that the file lacks may come from the store.
+            skip_incomplete: Whether to skip a collection with missing segments instead of raising.
 
         Raises:
-            Unavailable: The row is a head whose segments were deleted. The key is unchanged.
-            ShardKVError: This write failed or, for a head, that of one of its segments.
+            IncompleteCollection: A collection has missing segments.
         """
-        if (home := home_of_key(key)) is not None and self._survey.is_complete(home):
-            await self._put_segment(self._new_home(home), key[len(home) :], value)
-        elif (head := parse_head(key, value)) is not None and self._survey.is_complete(head.home):
-            await self._put_head(self._prefix + key, head, ttl)
-        elif self._survey.lacks_head(key):
-            with suppress(VersionMismatch):  # The home of a live collection must not be redirected.
-                await self._store.put(prefixed(self._prefix, key), value, if_version=0)
+        borrowed: set[bytes] = set()
+        for (key, head), line in self._survey.heads.items():
+            while reads_store and await self._borrow(head, borrowed):
+                pass  # A branch that was found may refer to further segments.
+            if self._survey.missing(head):
+                if not skip_incomplete:
+                    raise IncompleteCollection(key, line)
+                continue
+            needed = self._survey.needed(head)
+            in_store = {number for number in needed if segment_key(head.home, number) in borrowed}
+            collection = _NewCollection(self._store, self._prefix + key, head, needed, in_store)
+            self._collections.setdefault(head.home, {})[key, head] = collection
+
+    async def _borrow(self, head: Head, borrowed: set[bytes]) -> bool:
+        """Survey the missing segments in the store. Return whether some were, and all exist."""
+        missing = self._survey.missing(head)
+        for name in sorted(segment_key(head.home, number) for number in missing):
+            value, _ = await self._store.row_of(name)
+            if value is None or parse_segment(name, value) is None:
+                return False
+            self._survey.add(name, value)
+            borrowed.add(name)
+        return bool(missing)
+
+    async def put(self, key: bytes, value: bytes, ttl: float | None) -> bool:
+        """Import a row, and return False if it was omitted.
+
+        Raises:
+            Unavailable: Segments were deleted during the import. Their collection is unchanged.
+            ShardKVError: A write failed.
+        """
+        segment = parse_segment(key, value)
+        if segment is not None and segment[0] in self._collections:
+            for collection in self._collections[segment[0]].values():
+                await collection.add_segment(segment[1], value)
+        elif key in self._collections:
+            pass  # Each collection creates its own home.
+        elif segment is not None or self._survey.is_home(key):
+            if not self._keeps_segments:
+                return self._omit(Omission.SEGMENTS)
+            with suppress(VersionMismatch):  # An existing row may belong to a live collection.
+                await self._store.put(key, value, if_version=0)
+        elif (head := parse_head(value)) is not None:
+            if (found := self._collections.get(head.home, {}).get((key, head))) is None:
+                return self._omit(Omission.INCOMPLETE)
+            await found.add_head(ttl)
         else:
-            await self._store.put(prefixed(self._prefix, key), value, ttl=ttl)
+            return await self._put_value(prefixed(self._prefix, key), value, ttl)
+        return True
 
-    def _new_home(self, old: bytes) -> _NewHome:
-        if old not in self._new_homes:
-            new_id = b"%0*x" % (ID_DIGITS, self._store.rng.getrandbits(4 * ID_DIGITS))
-            self._new_homes[old] = _NewHome(prefixed(self._prefix, old)[:-ID_DIGITS] + new_id)
-        return self._new_homes[old]
+    async def _put_value(self, key: bytes, value: bytes, ttl: float | None) -> bool:
+        if (why := omission_of(key, ttl)) is not None:
+            return self._omit(why)
+        if home_of_key(key) is not None:  # Without its segments, a home looks like any other row.
+            stored, _ = await self._store.row_of(key)
+            if stored is not None and await collection_home(self._store, key, stored):
+                return self._omit(Omission.SEGMENTS)
+        await self._store.put(key, value, ttl=ttl)
+        return True
 
-    async def _put_segment(self, home: _NewHome, suffix: bytes, value: bytes) -> None:
-        """Write a segment, or only create the home if `suffix` is empty."""
-        home.writes.append(done := asyncio.Event())
+    def _omit(self, why: Omission) -> bool:
+        self.omitted[why] += 1
+        return False
+
+
+class _NewCollection:
+    """One collection that is being restored. Whichever row completes it commits the head.
+
+    Args:
+        needed: The numbers of all of its segments.
+        in_store: Those of them that must be copied from the store.
+    """
+
+    def __init__(
+        self, store: "Clerk", key: bytes, head: Head, needed: set[int], in_store: set[int]
+    ) -> None:
+        self._store, self._key, self._head, self._in_store = store, key, head, in_store
+        self._home = home_key(key, store.rng.getrandbits(64))
+        self._home_version: int | None = None
+        self._creating = asyncio.Lock()
+        self._unstarted = needed
+        self._pending = len(needed) + 1
+        """The unwritten segments and the head's own row. A failed write keeps this above zero."""
+        self._has_head = False
+        self._ttl: float | None = None
+
+    async def add_segment(self, number: int, value: bytes) -> None:
+        """Write a segment, unless it is stale or repeated."""
+        if number not in self._unstarted:
+            return
+        self._unstarted.remove(number)
+        async with self._creating:
+            if self._home_version is None:  # It names no key until the head is committed.
+                self._home_version = await self._store.put(self._home, b"")
+        await self._store.put(segment_key(self._home, number), value)
+        await self._finish_step()
+
+    async def add_head(self, ttl: float | None) -> None:
+        if self._has_head:
+            return
+        self._has_head, self._ttl = True, ttl
+        for number in sorted(self._in_store):
+            value, _ = await self._store.row_of(segment_key(self._head.home, number))
+            if value is None:
+                raise self._segments_deleted("another client")
+            await self.add_segment(number, value)
+        await self._finish_step()
+
+    async def _finish_step(self) -> None:
+        self._pending -= 1
+        if self._pending:
+            return
+        key, home = self._key, self._home
+        head = Put(key, self._head.encode(key, home), None, self._ttl)
         try:
-            async with home.creating:
-                if home.version is None:  # It names no key until the head is committed.
-                    home.version = await self._store.put(home.key, b"")
-            if suffix:
-                await self._store.put(home.key + suffix, value)
-        except BaseException as error:
-            home.failure = error
-            raise
-        finally:
-            home.writes.remove(done)
-            done.set()
+            await self._store.txn((), [Put(home, key, self._home_version), head])
+        except VersionMismatch:
+            raise self._segments_deleted("garbage collection") from None
 
-    async def _put_head(self, key: bytes, head: Head, ttl: float | None) -> None:
-        # An export that ran during a rename has the segments again, followed by the other head.
-        home = self._new_homes.pop(head.home, None) or self._new_home(head.home)
-        while home.writes:
-            await home.writes[0].wait()
-        if home.failure is not None:
-            raise home.failure
-        writes = [Put(home.key, key, home.version), Put(key, head.encode(key, home.key), None, ttl)]
-        async with home.creating:
-            with suppress(VersionMismatch):
-                home.version = (await self._store.txn((), writes)).versions[0]
-                return
-        raise Unavailable(
-            f"garbage collection deleted segments of the Redis collection {quoted(key)} while they "
-            "were being imported"
+    def _segments_deleted(self, by: str) -> Unavailable:
+        return Unavailable(
+            f"{by} deleted segments of the Redis collection {quoted(self._key)} while they were "
+            "being imported"
         )

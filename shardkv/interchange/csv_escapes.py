@@ -3,7 +3,8 @@
 A spreadsheet evaluates a cell that starts with `=`, `+`, `-` or `@`, even if the cell is quoted.
 Such a cell gets a leading apostrophe. A spreadsheet that expects semicolons or tabs ignores the
 quotes and starts a new cell at those characters and at line breaks, so a formula after one of them
-gets an apostrophe too. Bytes that are not printable UTF-8 become `base64:` and their encoding.
+gets an apostrophe too. A plain number such as `-12` is not a formula, and stays as it is. Bytes
+that are not printable UTF-8 become `base64:` and their encoding.
 
 The `escaped` column of each row names the cells that were escaped, and the reader changes no other
 cell. An apostrophe or `base64:` in anyone else's file is therefore imported literally.
@@ -22,11 +23,23 @@ _UNSAFE_START: Final = re.compile(rf"[\t\r\n]|{_FORMULA}")
 _UNSAFE_INSIDE: Final = re.compile(rf"[;\t\r\n]{_FORMULA}")
 _NEEDS_APOSTROPHE: Final = re.compile(rf"{_BOUNDARY}(?='|{_FORMULA})")
 _ADDED_APOSTROPHE: Final = re.compile(rf"{_BOUNDARY}'")
+_NUMBER: Final = re.compile(rb"[-+](?:[0-9]++(?:\.[0-9]*+)?|\.[0-9]++)(?:[eE][-+]?[0-9]++)?")
+_INERT: Final = re.compile(rb"[^()|!\[]*+")
+"""Text that can neither call a function nor refer to another document or program."""
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 
 
-def escape(data: bytes) -> tuple[str, bool]:
-    """Return the cell for a key or value, and whether it is escaped."""
+def escape_row(key: bytes, value: bytes) -> dict[str, tuple[str, bool]]:
+    """Return the `key` and `value` cells of a row, and whether each is escaped."""
+    # A spreadsheet that expects semicolons sees one cell, in which the value continues the key.
+    is_key_plain = _NUMBER.fullmatch(key) and _INERT.fullmatch(value)
+    return {
+        "key": (key.decode(), False) if is_key_plain else _escape(key),
+        "value": (value.decode(), False) if _NUMBER.fullmatch(value) else _escape(value),
+    }
+
+
+def _escape(data: bytes) -> tuple[str, bool]:
     try:
         text = data.decode()
     except UnicodeDecodeError:
@@ -39,7 +52,7 @@ def escape(data: bytes) -> tuple[str, bool]:
 
 
 def unescape(cell: str) -> bytes:
-    """Reverse `escape`. A cell that was overwritten with plain text is taken literally.
+    """Reverse an escape. A cell that was overwritten with plain text is taken literally.
 
     Raises:
         ValueError: The cell contains invalid base64.

@@ -1,8 +1,8 @@
 """Read CSV as spreadsheets and people save it.
 
 The first rows determine the separator, the header and the columns. If they allow more than one
-reading, the reader asks for an option instead of guessing. Every row must then fit that layout, so
-an unquoted separator is an error and never truncates a value.
+reading, the reader asks for an option instead of guessing. No row may then have more cells, so an
+unquoted separator is an error and never truncates a value. A row with fewer cells is padded.
 """
 
 import csv
@@ -25,6 +25,7 @@ from shardkv.interchange.rows import (
     Record,
     UnknownFormat,
     Warn,
+    ignored,
     listed,
     parse_ttl,
     utf8,
@@ -35,6 +36,11 @@ from shardkv.util.text_files import BOM
 SEPARATORS: Final = (",", ";", "\t", "|")
 SAMPLE_ROWS: Final = 100
 TITLE_ROWS_MAX: Final = 10
+_GUESS_CHARACTERS_MAX: Final = 256
+"""How much of a cell the header guess inspects. Its patterns take quadratic time."""
+_NOT_A_ROW: Final = re.compile(r"```|# |\([0-9]+ rows?\)$")
+"""A Markdown fence, a comment or the footer of `psql`, none of which is a key without a value."""
+_LINE_BREAK: Final = re.compile(r"\r\n|\r|\n")
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=([^"\r\n])"?[,;\t]*[\r\n]*', re.IGNORECASE)
 _LOOKS_LIKE_KEY: Final = re.compile(r".*[0-9]|\S+[/:@]\S+$")
 _LOOKS_LIKE_VALUE: Final = re.compile(r"[-+]?[0-9][-0-9.,:/]*$|[{\[]|\S+(@|://)\S+$")
@@ -79,7 +85,10 @@ class CsvReader:
         # The limit is global to the process, and its default is below the size limit of a value.
         csv.field_size_limit(max(csv.field_size_limit(), RECORD_CHARACTERS_MAX))
         self._file, self._encoding, self._options, self._warn = file, encoding, options, warn
-        self._skips_spaces = False
+        self._skips_spaces = self._ends_with_newline = False
+        self._warnings: set[str] = set()
+        self._joined_line: int | None = None
+        """The first line with a quoted cell that may have joined several rows."""
         with text_of(file, encoding) as text:
             declared = _SEPARATOR_LINE.fullmatch(text.readline(100))
         self._first_line = 2 if declared else 1
@@ -91,10 +100,66 @@ class CsvReader:
         self._columns = self._read_header(shape.header_line)
 
     def __iter__(self) -> Iterator[Record]:
-        if self._columns is not None:
-            with closing(self._rows(self._separator)) as rows:
-                for row in rows:
-                    yield _record(row, self._columns, self._separator)
+        if (columns := self._columns) is None:
+            return
+        short_rows = first_short = 0
+        with closing(self._rows(self._separator)) as rows:
+            for row in rows:
+                self._check_quotes(row, columns)
+                if len(row.cells) < columns.width:
+                    short_rows, first_short = short_rows + 1, first_short or row.line
+                    row = self._padded(row, columns)
+                yield _record(row, columns, self._separator)
+        if short_rows:
+            self._warn_once(
+                f"{short_rows} rows have fewer than {columns.width} cells, the first on line "
+                f"{first_short}; their last columns were read as empty"
+            )
+
+    def _warn_once(self, message: str) -> None:
+        """Warn, unless an earlier iteration has given the same warning."""
+        if message not in self._warnings:
+            self._warnings.add(message)
+            self._warn(message)
+
+    def _padded(self, row: _Row, columns: _Columns) -> _Row:
+        """Add the empty cells that a row omits, unless something else has shortened it."""
+        line, cells = row
+        found = f"expected {columns.width} columns but found {len(cells)}"
+        if len(cells) == 1 and _NOT_A_ROW.match(cells[0]):
+            raise MalformedFile(f"{found}; remove the line {quoted(cells[0])}", line)
+        others = [each for each in SEPARATORS if each != self._separator]
+        if len(cells) == 1 and any(cells[0].count(each) == columns.width - 1 for each in others):
+            reason = f"{found}; separate the cells of every row with {quoted(self._separator)}"
+            raise MalformedFile(reason, line)
+        if columns.escaped is not None and not self._ends_with_newline:
+            raise MalformedFile(f"{found}; the export is truncated", line)
+        return _Row(line, cells + [""] * (columns.width - len(cells)))
+
+    def _check_quotes(self, row: _Row, columns: _Columns) -> None:
+        """Detect two stray quotes that join the rows between them into one cell.
+
+        Tab-separated files often have no quoting, and their cells rarely contain tabs. With other
+        separators, such a cell is more likely to be intended, so it only causes a warning.
+        """
+        separator = self._separator
+        if self._options.quotes is not None or columns.escaped is not None:
+            return
+        if not any(separator in cell and _LINE_BREAK.search(cell) for cell in row.cells):
+            return
+        lines = [line.split(separator) for line in _LINE_BREAK.split(separator.join(row.cells))]
+        like_rows = sum(len(cells) > 1 and any(cells[: columns.key + 1]) for cells in lines)
+        if like_rows < 2:
+            return
+        reason = (
+            f"a quoted cell spans {len(lines)} lines that look like rows; pass --no-quotes if "
+            "quotes are ordinary characters in this file, or --quotes if it is one cell"
+        )
+        if separator == "\t":
+            raise MalformedFile(reason, row.line)
+        if self._joined_line in (None, row.line):
+            self._joined_line = row.line
+            self._warn_once(f"line {row.line}: {reason}")
 
     def _rows(self, separator: str) -> Generator[_Row, None, None]:
         """Yield the rows that are not blank, starting at `_first_line`."""
@@ -106,13 +171,18 @@ class CsvReader:
                 size += len(content)
                 if size > RECORD_CHARACTERS_MAX:
                     raise MalformedFile("the row is longer than 8 MiB; check its quotes", line)
+                self._ends_with_newline = content.endswith(("\n", "\r"))
                 yield content
 
         with text_of(self._file, self._encoding, newline="") as text:
             for _ in range(1, self._first_line):
                 text.readline(RECORD_CHARACTERS_MAX + 1)
             reader = csv.reader(
-                lines(), delimiter=separator, strict=True, skipinitialspace=self._skips_spaces
+                lines(),
+                delimiter=separator,
+                strict=True,
+                skipinitialspace=self._skips_spaces,
+                quoting=csv.QUOTE_NONE if self._options.quotes is False else csv.QUOTE_MINIMAL,
             )
             try:
                 for cells in reader:
@@ -121,8 +191,8 @@ class CsvReader:
                     line, size = self._first_line + reader.line_num, 0
             except csv.Error as error:
                 raise MalformedFile(
-                    f"invalid quoting ({error}); close each quoted cell, and double the quotes "
-                    "inside it",
+                    f"invalid quoting ({error}); close each quoted cell and double the quotes "
+                    "inside it, or pass --no-quotes if quotes are ordinary characters in this file",
                     line,
                 ) from None
 
@@ -188,7 +258,7 @@ class CsvReader:
                 )
             has_header = header_line is not None or self._has_header(first)
         if has_header:
-            breaks = sum(len(re.findall(r"\r\n|\r|\n", cell)) for cell in first.cells)
+            breaks = sum(len(_LINE_BREAK.findall(cell)) for cell in first.cells)
             self._first_line = first.line + breaks + 1
             # A header such as `key, value` shows that the spaces are not part of the data.
             self._skips_spaces = all(cell.startswith(" ") for cell in first.cells[1:])
@@ -202,7 +272,7 @@ class CsvReader:
         fields = (options.key_field, options.value_field, options.ttl_field)
         if any(field not in (None, WHOLE_RECORD) and not _is_number(field) for field in fields):
             return True
-        key, value = (cell.strip() for cell in first.cells[:2])
+        key, value = (cell.strip()[:_GUESS_CHARACTERS_MAX] for cell in first.cells[:2])
         if not _LOOKS_LIKE_KEY.match(key) and not _LOOKS_LIKE_VALUE.match(value):
             raise MalformedFile(
                 f"cannot tell whether {listed(first.cells)} is a header or data; pass --header or "
@@ -278,7 +348,7 @@ def _select_columns(first: _Row, has_header: bool, options: ImportOptions, warn:
     escaped = names.index("escaped") if is_escaped else None
     unused = [cell for at, cell in enumerate(cells) if at not in (key, value, ttl, escaped)]
     if unused and options.value_field is None:
-        warn(f"these columns were ignored: {listed(unused)}")
+        warn(f"these columns were ignored: {ignored(unused)}")
     header = [cell.strip() for cell in cells] if has_header else None
     return _Columns(
         header, width if options.selects_fields else len(cells), key, value, ttl, escaped
@@ -287,10 +357,10 @@ def _select_columns(first: _Row, has_header: bool, options: ImportOptions, warn:
 
 def _record(row: _Row, columns: _Columns, separator: str) -> Record:
     line, cells = row
-    if len(cells) < columns.width or any(cells[columns.width :]):
+    if any(cells[columns.width :]):
         raise MalformedFile(
-            f"expected {columns.width} columns but found {len(cells)}; give every row all its "
-            f"cells, and quote cells that contain {quoted(separator)} or a line break",
+            f"expected {columns.width} columns but found {len(cells)}; quote cells that contain "
+            f"{quoted(separator)}",
             line,
         )
     names = columns.names

@@ -6,7 +6,7 @@ A string is stored as UTF-8. Any other value is stored as its JSON text, without
 import base64
 from collections.abc import Iterator, Mapping
 from itertools import islice
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 from shardkv.interchange.encoding import text_of
 from shardkv.interchange.json_scanner import Scanner, Value
@@ -17,6 +17,7 @@ from shardkv.interchange.rows import (
     MalformedFile,
     Record,
     Warn,
+    ignored,
     listed,
     parse_ttl,
     utf8,
@@ -24,24 +25,36 @@ from shardkv.interchange.rows import (
 from shardkv.util.text import quoted
 
 FIELDS_MAX: Final = 10_000
+_GUESSED_FIELDS_MAX: Final = 32
+"""A lone object with more members maps keys to values, even if `key` and `value` are among them."""
 _KEY_FIELDS: Final = frozenset({"key", "key_base64"})
 _VALUE_FIELDS: Final = frozenset({"value", "value_base64"})
 _EXPORTED_FIELDS: Final = _KEY_FIELDS | _VALUE_FIELDS | {"ttl", "version"}
 
 
-def first_object(file: BinaryIO, encoding: str) -> tuple[bool, bool]:
-    """Return whether another object follows the first, and whether that is a one-line record."""
+class FirstObject(NamedTuple):
+    """What the first object of a file says about the file's format."""
+
+    has_more: bool = False
+    """Whether another object follows it."""
+    is_record: bool = False
+    """Whether it has a key field, a value field and few others."""
+    is_one_line: bool = False
+
+
+def first_object(file: BinaryIO, encoding: str) -> FirstObject:
     with text_of(file, encoding) as text:
         scanner = Scanner(text)
         if scanner.peek() != "{":
-            return False, False
+            return FirstObject()
         start, members = scanner.line, scanner.members()
-        known = [n.text for _, n, _ in islice(members, FIELDS_MAX) if n.text in _EXPORTED_FIELDS]
+        names = [name.text[:20].casefold() for _, name, _ in islice(members, FIELDS_MAX)]
         if next(members, None) is not None:
-            return False, False
-        is_record = not _KEY_FIELDS.isdisjoint(known) and not _VALUE_FIELDS.isdisjoint(known)
-        is_record = is_record and scanner.line == start
-        return scanner.peek() == "{", is_record
+            return FirstObject()
+        has_fields = not _KEY_FIELDS.isdisjoint(names) and not _VALUE_FIELDS.isdisjoint(names)
+        is_record = has_fields and len(names) <= _GUESSED_FIELDS_MAX
+        is_one_line = scanner.line == start
+        return FirstObject(scanner.peek() == "{", is_record, is_one_line)
 
 
 class JsonReader:
@@ -104,7 +117,7 @@ class JsonReader:
             used = {options.key_field, ttl_field, *_KEY_FIELDS, *_VALUE_FIELDS}
             if unused := [name for name in fields if name not in used]:
                 self._has_warned = True
-                self._warn(f"these fields were ignored, first on line {line}: {listed(unused)}")
+                self._warn(f"these fields were ignored, first on line {line}: {ignored(unused)}")
         ttl = None
         if ttl_field is not None and ttl_field in fields:
             seconds = fields[ttl_field][1]

@@ -27,12 +27,12 @@ import io
 import json
 from collections.abc import Generator, Iterator
 from contextlib import closing
+from dataclasses import replace
 from hashlib import blake2b
 from json import JSONDecodeError
 from typing import Any, BinaryIO, Final, NamedTuple
 
 from shardkv.errors import InvalidArgument
-from shardkv.interchange import redis_segments
 from shardkv.interchange.rows import RECORD_CHARACTERS_MAX, ImportOptions
 from shardkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, TTL_SECONDS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
@@ -75,12 +75,7 @@ def ttl_of(row: tuple[bytes, bytes] | ExpiringRow) -> float | None:
 
 
 def prefixed(prefix: bytes, key: bytes) -> bytes:
-    """Prepend a prefix to a key. A sibling becomes a sibling of the prefixed key.
-
-    Likewise, a segment of a Redis collection becomes a segment of the prefixed collection.
-    """
-    if prefix and (segment := redis_segments.prefixed_key(prefix, key)):
-        return segment
+    """Prepend a prefix to a key. A sibling becomes a sibling of the prefixed key."""
     original = original_of(key) if prefix else None
     place = None if original is None else sibling_prefix(prefix + original)
     return prefix + key if place is None else place + key.rpartition(b"/")[2]
@@ -99,12 +94,19 @@ def starts_with_header(file: BinaryIO, options: ImportOptions | None = None) -> 
             return False
     except BadExport:
         return False
-    if options not in (None, ImportOptions(), ImportOptions(format="jsonl")):
+    layout = replace(options or ImportOptions(), skip_empty_keys=False, skip_incomplete=False)
+    if layout not in (ImportOptions(), ImportOptions(format="jsonl")):
         raise InvalidArgument(
             "the file is a checksummed export, which has a fixed layout; remove the options that "
             "describe its format, encoding or fields"
         )
     return True
+
+
+def exported_prefix(file: BinaryIO) -> bytes:
+    """Return the prefix of the keys that an export was made of."""
+    with closing(_lines(file)) as lines:
+        return _octets(_header(next(lines, None)), "prefix", 1)
 
 
 def canonical_line(fields: dict[str, Any]) -> bytes:

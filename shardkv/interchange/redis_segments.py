@@ -1,20 +1,30 @@
-"""Recognizes the rows of large Redis collections in an export, and renames their segments.
+"""Recognizes the rows of large Redis collections in a file, and checks that each one is whole.
 
 A collection's head and its home name each other, and its segments' keys start with its home. The
-formats are defined in `shardkv/redis/data/segments.py` and `values.py`.
+formats are defined in `shardkv/redis/data/segments.py`, `values.py` and `legacy_lists.py`. A key's
+name alone proves nothing, because any client may use a name of the same form.
 """
 
 import re
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from shardkv.limits import KEY_BYTES_MAX
+
 _MARK: Final = b"\xc1redis1"
-_KEY: Final = re.compile(rb"(\{.*\}/list/[0-9a-f]{16})(/[0-9]{1,19})?", re.DOTALL)
+_KEY: Final = re.compile(rb"(\{.*\}/list/[0-9a-f]{16})(?:/([0-9]{1,19}))?", re.DOTALL)
+_LEGACY_LIST: Final = _MARK + b"\x94\xa5LHOME"
 _BEFORE_HOME: Final = re.compile(
-    _MARK + rb"(?:\x94\xa5LHOME|\x96\xa4TREE\xc4.(?:hash|set|zset|list|stream))", re.DOTALL
+    rb"%b|%b\x96\xa4TREE\xc4.(?:hash|set|zset|list|stream)" % (_LEGACY_LIST, _MARK), re.DOTALL
 )
 """The start of a head, which continues with its home and its own key."""
+_BRANCH: Final = _MARK + b"\x92\xa4NODE\x92"
+_NAME_BYTES_MAX: Final = KEY_BYTES_MAX - len("{}/list//") - 16 - 19
+_DECODE_ERRORS: Final = (ValueError, TypeError, LookupError, msgpack.UnpackException)
+_UNREADABLE: Final = -1
+"""Stands for the segments of a malformed head or branch. No segment has this number."""
 
 
 class Head(NamedTuple):
@@ -29,20 +39,74 @@ class Head(NamedTuple):
         names: bytes = msgpack.packb(home) + msgpack.packb(key)
         return self.before + names + self.after
 
+    def children(self) -> list[int]:
+        """Return the numbers of the segments that the head itself refers to."""
+        try:
+            first, *rest = _unpacker(self.after)
+            if self.before == _LEGACY_LIST:
+                return _legacy_children(rest)
+            return [number for root in first for number in _node_children(root)]
+        except _DECODE_ERRORS:
+            return [_UNREADABLE]
 
-def parse_head(key: bytes, value: bytes) -> Head | None:
-    """Parse the head of a collection. Return None for any other row."""
+
+class CollectionSurvey:
+    """Records which heads and segments a file contains.
+
+    Attributes:
+        heads: The line of each head, or None if it is not known, by its key and value.
+    """
+
+    def __init__(self) -> None:
+        self.heads: dict[tuple[bytes, Head], int | None] = {}
+        self._children: dict[bytes, dict[int, list[int]]] = {}
+        """The children of each segment, by home and number."""
+
+    def add(self, key: bytes, value: bytes, line: int | None = None) -> None:
+        """Record a row."""
+        if (segment := parse_segment(key, value)) is not None:
+            home, number = segment
+            self._children.setdefault(home, {})[number] = _segment_children(value)
+        elif (head := parse_head(value)) is not None:
+            self.heads.setdefault((key, head), line)
+            self._children.setdefault(head.home, {})
+
+    def is_home(self, key: bytes) -> bool:
+        """Return whether a head or a segment in the file has this key as its home."""
+        return key in self._children
+
+    def needed(self, head: Head) -> set[int]:
+        """Return the numbers of a collection's segments, except those below a missing branch."""
+        children, found = self._children[head.home], set[int]()
+        level = set(head.children())
+        while level:
+            found |= level
+            level = {child for number in level for child in children.get(number, ())} - found
+        return found
+
+    def missing(self, head: Head) -> set[int]:
+        """Return the numbers of the segments that a collection needs and the file lacks."""
+        return self.needed(head) - self._children[head.home].keys()
+
+
+def parse_head(value: bytes) -> Head | None:
+    """Parse the head of a collection. Return None for any other value."""
     if (start := _BEFORE_HOME.match(value)) is None:
         return None
-    fields = msgpack.Unpacker()
-    fields.feed(value[start.end() :])
+    fields = _unpacker(value[start.end() :])
     try:
-        home, owner = fields.unpack(), fields.unpack()
-    except (ValueError, msgpack.UnpackException):  # Another program wrote these bytes.
+        home, _owner = fields.unpack(), fields.unpack()
+    except _DECODE_ERRORS:  # Another program wrote these bytes.
         return None
-    if owner != key or not isinstance(home, bytes) or home_of_key(home) != home:
+    if not isinstance(home, bytes) or home_of_key(home) != home:
         return None
     return Head(start[0], home, value[start.end() + fields.tell() :])
+
+
+def parse_segment(key: bytes, value: bytes) -> tuple[bytes, int] | None:
+    """Return the home and the number of a segment, or None for any other row."""
+    found = _KEY.fullmatch(key) if value.startswith(_MARK) else None
+    return None if found is None or found[2] is None else (found[1], int(found[2]))
 
 
 def home_of_key(key: bytes) -> bytes | None:
@@ -51,35 +115,83 @@ def home_of_key(key: bytes) -> bytes | None:
     return None if found is None else found[1]
 
 
-class CollectionSurvey:
-    """Records which parts of each collection an export contains.
-
-    An export of a key prefix can have a head without its segments, or the reverse.
-    """
-
-    def __init__(self) -> None:
-        self._with_head: set[bytes] = set()
-        self._with_parts: set[bytes] = set()
-        self._with_segments: set[bytes] = set()
-
-    def add(self, key: bytes, value: bytes) -> None:
-        """Record a row of the export."""
-        if (home := home_of_key(key)) is not None:
-            self._with_parts.add(home)
-            if value.startswith(_MARK):
-                self._with_segments.add(home)
-        elif (head := parse_head(key, value)) is not None:
-            self._with_head.add(head.home)
-
-    def is_complete(self, home: bytes) -> bool:
-        """Return whether the export has both a head and the keys under its home."""
-        return home in self._with_head and home in self._with_parts
-
-    def lacks_head(self, home: bytes) -> bool:
-        """Return whether the export has segments under this home, but not their head."""
-        return home in self._with_segments and home not in self._with_head
+def home_key(key: bytes, home_id: int) -> bytes:
+    """Return the home with this 64-bit ID for a collection at `key`."""
+    return b"{%b}/list/%016x" % (key[:_NAME_BYTES_MAX], home_id)
 
 
-def prefixed_key(prefix: bytes, key: bytes) -> bytes | None:
-    """Return the new key of a segment or a home, or None for any other key."""
-    return b"{" + prefix + key[1:] if _KEY.fullmatch(key) else None
+def segment_key(home: bytes, number: int) -> bytes:
+    return b"%b/%d" % (home, number)
+
+
+def _unpacker(data: bytes) -> Any:
+    unpacker = msgpack.Unpacker(use_list=False, strict_map_key=False)
+    unpacker.feed(data)
+    return unpacker
+
+
+def _segment_children(value: bytes) -> list[int]:
+    if not value.startswith(_BRANCH):
+        return []
+    try:
+        return _node_children(_unpacker(value[len(_MARK) :]).unpack()[1])
+    except _DECODE_ERRORS:
+        return [_UNREADABLE]
+
+
+def _node_children(node: Any) -> list[int]:
+    height, children, *_ = node
+    return [int(child[3]) for child in children] if height else []
+
+
+_Run = tuple[int | None, int]
+"""Consecutive items of a 0.3.0 list: their segment, or None if they are inline, and their count."""
+
+
+def _legacy_children(effects: Iterable[Any]) -> list[int]:
+    """Replay the effects of a 0.3.0 list, and return the segments that still hold items."""
+    runs: list[_Run] = []
+    length = 0
+    for effect in effects:
+        for at, gone, new in _splices(effect, length):
+            if at == length:
+                runs.append(new)
+            else:
+                runs = [*_between(runs, 0, at), new, *_between(runs, at + gone, length)]
+            length += new[1] - gone
+    return [int(number) for number, _ in runs if number is not None]
+
+
+def _splices(effect: Any, length: int) -> Iterator[tuple[int, int, _Run]]:
+    """Yield where an effect removes items, how many it removes, and what replaces them."""
+    match effect:
+        case "LPUSH", *items:
+            yield 0, 0, (None, len(items))
+        case "RPUSH", *items:
+            yield length, 0, (None, len(items))
+        case "LPOP", gone:
+            yield 0, gone, (None, 0)
+        case "RPOP", gone:
+            yield length - gone, gone, (None, 0)
+        case "LPUT", at, gone, *items:
+            yield at, gone, (None, len(items))
+        case "LCUT", at, count, number:
+            yield at, count, (number, count)
+        case "RPIECES", *ranges:
+            for number, start, stop in zip(ranges[::3], ranges[1::3], ranges[2::3], strict=True):
+                yield length, 0, (number, stop - start)
+                length += stop - start
+        case _:
+            raise ValueError("not an effect of a list")
+
+
+def _between(runs: Iterable[_Run], start: int, stop: int) -> list[_Run]:
+    """Return the runs of the items from `start` up to `stop`, with equal neighbors joined."""
+    found: list[_Run] = []
+    at = 0
+    for number, count in runs:
+        if (kept := min(stop, at + count) - max(start, at)) > 0:
+            joined = found.pop()[1] if found and found[-1][0] == number else 0
+            found.append((number, joined + kept))
+        at += count
+    return found

@@ -1,7 +1,7 @@
 """The rows, options, results and errors that all file formats share."""
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
@@ -36,6 +36,18 @@ class MalformedFile(InvalidArgument):
 
 class UnknownFormat(MalformedFile):
     """The file is not in any format that can be imported."""
+
+
+class IncompleteCollection(MalformedFile):
+    """The file has the head of a large Redis collection, but not all of its segments."""
+
+    def __init__(self, key: bytes, line: int | None) -> None:
+        super().__init__(
+            f"{quoted(key)} is a large Redis collection whose contents are missing from the file, "
+            "so importing it would destroy the key; export it again in the default format of "
+            "`shardkv export`, or import the other keys with --skip-incomplete",
+            line,
+        )
 
 
 class ImportResult(NamedTuple):
@@ -80,6 +92,13 @@ class ImportOptions:
     key_field: str | None = None
     value_field: str | None = None
     ttl_field: str | None = None
+    quotes: bool | None = None
+    skip_empty_keys: bool = False
+    skip_incomplete: bool = False
+
+    @property
+    def describes_table(self) -> bool:
+        return (self.separator, self.header, self.quotes) != (None, None, None)
 
     @property
     def selects_fields(self) -> bool:
@@ -107,6 +126,12 @@ def utf8(text: str, line: int) -> bytes:
         raise MalformedFile(
             "a string contains an unpaired surrogate, which UTF-8 cannot encode", line
         ) from None
+
+
+def ignored(names: Sequence[str]) -> str:
+    """Format the names of unused fields for a warning."""
+    has_ttl = any(name.strip().casefold() == "ttl" for name in names)
+    return listed(names) + ("; to make the keys expire, pass --ttl-field" if has_ttl else "")
 
 
 def listed(names: Iterable[str]) -> str:

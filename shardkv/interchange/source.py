@@ -1,4 +1,4 @@
-"""Open a CSV, JSON Lines or JSON file, and validate all of it before anything is written."""
+"""Open a file of any format, and validate all of it before anything is written."""
 
 import os
 import shutil
@@ -7,17 +7,22 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import PurePath
-from typing import BinaryIO, Final, cast
+from typing import BinaryIO, Final, NamedTuple, cast
 
 from shardkv.errors import InvalidArgument
+from shardkv.interchange import native
 from shardkv.interchange.csv_reader import CsvReader
+from shardkv.interchange.duplicates import count_duplicates
 from shardkv.interchange.encoding import detect_encoding, text_of
 from shardkv.interchange.json_reader import JsonReader, first_object
 from shardkv.interchange.json_scanner import Scanner
+from shardkv.interchange.omissions import omission_of
+from shardkv.interchange.redis_segments import CollectionSurvey, parse_segment
 from shardkv.interchange.rows import ImportOptions, MalformedFile, Record, UnknownFormat, Warn
 from shardkv.interchange.writers import FORMAT_OF_SUFFIX, check_format
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.files import is_head
+from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
 from shardkv.util.text import quoted
 
 _NEUTRAL_SUFFIXES: Final = ("", ".txt")
@@ -36,14 +41,18 @@ def rereadable(source: str | os.PathLike[str] | int) -> Iterator[BinaryIO]:
 
 
 class Source:
-    """A validated file. Iterating reads it again and yields its rows with prefixed keys.
+    """A validated CSV, JSON Lines or JSON file. Iterating reads it again and yields its rows.
 
     Args:
         file: A seekable file.
         name: The file's name, whose extension indicates the format.
+        prefix: The prefix that the import will add to the keys.
 
     Attributes:
-        rows: The number of rows.
+        rows: The number of rows to import.
+        duplicates: The number of rows whose key appears on an earlier row.
+        empty_keys: The number of rows that are skipped because their key is empty.
+        survey: The large Redis collections among the rows.
 
     Raises:
         MalformedFile: The file is ambiguous or contains a row that the store would reject.
@@ -53,34 +62,90 @@ class Source:
     def __init__(
         self, file: BinaryIO, name: str, prefix: bytes, options: ImportOptions, warn: Warn
     ) -> None:
-        self._prefix = prefix
         self._records = _reader(file, PurePath(name).suffix.lower(), options, warn)
-        self.rows, has_ttl = 0, False
-        for record in self:
+        self.rows, self.empty_keys, self.survey = 0, 0, CollectionSurvey()
+        self.duplicates = count_duplicates(self._checked_keys(prefix, options, warn))
+
+    def __iter__(self) -> Iterator[Record]:
+        return (record for record in self._records if record.key)
+
+    def _checked_keys(self, prefix: bytes, options: ImportOptions, warn: Warn) -> Iterator[bytes]:
+        """Validate and survey every row, and yield the keys of those that are not internal."""
+        has_ttl, first_empty = False, 0
+        for line, key, value, ttl in self._records:
+            if not key:
+                if not options.skip_empty_keys:
+                    reason = "the key is empty; to skip such rows, pass --skip-empty-keys"
+                    raise MalformedFile(reason, line)
+                self.empty_keys += 1
+                first_empty = first_empty or line
+                continue
+            _check_row(prefix, key, value, line)
+            self.survey.add(key, value, line)
             self.rows += 1
-            has_ttl = has_ttl or record.ttl is not None
+            has_ttl = has_ttl or ttl is not None
+            if parse_segment(key, value) is None and omission_of(key, ttl) is None:
+                yield key
+        if count := self.empty_keys:
+            warn(f"skipped {count} rows with an empty key, the first on line {first_empty}")
         if options.ttl_field is not None and not has_ttl:
             warn(f"no row has a TTL in the field {quoted(options.ttl_field)}")
 
-    def __iter__(self) -> Iterator[Record]:
-        for line, key, value, ttl in self._records:
-            if not key:
-                raise MalformedFile("the key is empty", line)
-            key = self._prefix + key
-            if len(key) > KEY_BYTES_MAX:
-                reason = f"the key is {len(key)} bytes long, but the limit is {KEY_BYTES_MAX}"
-                raise MalformedFile(reason, line)
-            if len(value) > VALUE_BYTES_MAX:
-                reason = f"the value is {len(value)} bytes long, but the limit is {VALUE_BYTES_MAX}"
-                raise MalformedFile(reason, line)
-            if is_head(value):
-                raise MalformedFile("the value starts with a marker reserved for files", line)
-            yield Record(line, key, value, ttl)
+
+class CheckedExport(NamedTuple):
+    """What validating an export in the checksummed format has found."""
+
+    rows: int
+    survey: CollectionSurvey
+    keeps_segments: bool
+    """Whether to restore segments without a head. With 0.3.0, a user exported them separately."""
+
+
+def check_export(file: BinaryIO, prefix: bytes) -> CheckedExport:
+    """Validate a whole export in the checksummed format.
+
+    Raises:
+        MalformedFile: The export is damaged, or contains a row that cannot be stored.
+    """
+    rows, survey = 0, CollectionSurvey()
+    try:
+        for row in native.read_export(file):
+            if isinstance(row, native.FilePart):
+                _check_row(prefix, row.key, b"", None)
+                rows += not row.at
+            else:
+                _check_row(prefix, row.key, row.value, None)
+                survey.add(row.key, row.value)
+                rows += 1
+        keeps_segments = not prefix and native.exported_prefix(file).startswith(b"{")
+    except native.BadExport as error:
+        raise MalformedFile(str(error)) from None
+    return CheckedExport(rows, survey, keeps_segments)
+
+
+def _check_row(prefix: bytes, key: bytes, value: bytes, line: int | None) -> None:
+    length = len(native.prefixed(prefix, key))
+    if length > KEY_BYTES_MAX and parse_segment(key, value) is None:  # Segments are renamed.
+        reason = f"the key is {length} bytes long{' with the prefix' if prefix else ''}"
+        raise MalformedFile(f"{reason}, but the limit is {KEY_BYTES_MAX}: {quoted(key)}", line)
+    if len(value) > VALUE_BYTES_MAX:
+        reason = f"the value is {len(value)} bytes long, but the limit is {VALUE_BYTES_MAX}"
+        raise MalformedFile(reason, line)
+    if is_head(value):
+        reason = f"the value of {quoted(key)} starts with a marker reserved for files"
+        raise MalformedFile(reason, line)
+    original = original_of(key) if prefix else None
+    if original is not None and sibling_prefix(prefix + original) is None:
+        raise MalformedFile(
+            f"{quoted(original)} has siblings, which {quoted(prefix + original)} cannot have; use "
+            "a shorter prefix, or one without braces",
+            line,
+        )
 
 
 def _reader(file: BinaryIO, suffix: str, options: ImportOptions, warn: Warn) -> Iterable[Record]:
     kind = None if options.format is None else check_format(options.format)
-    is_table = options.separator is not None or options.header is not None
+    is_table = options.describes_table
     if (
         kind is None
         and not is_table
@@ -94,7 +159,7 @@ def _reader(file: BinaryIO, suffix: str, options: ImportOptions, warn: Warn) -> 
     kind = kind or _detect_format(file, encoding, suffix, options)
     if kind != "csv":
         if is_table:
-            raise InvalidArgument(f"the separator and header options apply to CSV, not to {kind}")
+            raise InvalidArgument(f"separator, header and quotes apply to CSV, not to {kind}")
         return JsonReader(file, encoding, options, warn, lines=kind == "jsonl")
     if suffix == ".tsv" and options.separator is None:
         with text_of(file, encoding) as text:
@@ -106,13 +171,20 @@ def _reader(file: BinaryIO, suffix: str, options: ImportOptions, warn: Warn) -> 
 def _detect_format(file: BinaryIO, encoding: str, suffix: str, options: ImportOptions) -> str:
     with text_of(file, encoding) as text:
         first = Scanner(text).peek()
-    if not first:  # This is more often a failed pipeline than an empty data set.
-        raise UnknownFormat("it is empty")
     named = "csv" if suffix == ".tsv" else FORMAT_OF_SUFFIX.get(suffix)
-    if named in ("csv", "jsonl"):
+    if named == "jsonl":  # An export of no keys is empty.
         return named
-    if named is None and (first not in "[{" or options.separator or options.header is not None):
+    if not first:  # This is more often a failed pipeline than an empty data set.
+        raise UnknownFormat("it is empty; if it is an export of no keys, pass --format jsonl")
+    if named == "csv" or (named is None and (first not in "[{" or options.describes_table)):
         return "csv"
-    has_more, is_record = first_object(file, encoding)
-    is_lines = has_more or (named is None and (is_record or options.selects_fields))
-    return "jsonl" if is_lines else "json"
+    found = first_object(file, encoding)
+    is_line = found.is_record and found.is_one_line
+    if found.has_more or (named is None and (is_line or options.selects_fields)):
+        return "jsonl"
+    if found.is_record and not options.selects_fields:
+        raise MalformedFile(
+            "the object could be one record with a key and a value, or map each of its names to a "
+            "value; pass --format jsonl for one record, or --format json for one key per name"
+        )
+    return "json"

@@ -36,7 +36,7 @@ class CsvWriter(Writer):
         return BOM.encode() + _csv_line(csv_escapes.COLUMNS)
 
     def row(self, key: bytes, value: bytes, ttl: float | None) -> bytes:
-        cells = {"key": csv_escapes.escape(key), "value": csv_escapes.escape(value)}
+        cells = csv_escapes.escape_row(key, value)
         escaped = " ".join(name for name, (_, is_escaped) in cells.items() if is_escaped)
         return _csv_line([cells["key"][0], cells["value"][0], "" if ttl is None else ttl, escaped])
 

@@ -9,10 +9,12 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from shardkv.client.clerk import Clerk
+from shardkv.client.import_export import RowToExport
 from shardkv.errors import Unavailable
+from shardkv.interchange.redis_segments import parse_head
 from shardkv.protocol.lists import Listed
-from shardkv.redis.data.segments import parse_segment_key, segment_key
-from shardkv.redis.data.values import decode_value, is_segmented
+from shardkv.redis.data.segments import segment_key
+from shardkv.redis.data.values import decode_value
 from shardkv.redis.segment_gc import Branches, reachable
 from shardkv.util.text import quoted
 
@@ -22,50 +24,55 @@ READ_AT_ONCE: Final = 32
 
 
 class SegmentExporter:
-    """Completes the listed rows of one export."""
+    """Completes the listed rows of one export.
+
+    Attributes:
+        damaged: The number of collections that were left out because their segments are missing.
+    """
 
     def __init__(self, kv: Clerk) -> None:
         self._kv = kv
-        self._homes: set[bytes] = set()
+        self.damaged = 0
 
-    async def complete(self, row: Listed) -> AsyncIterator[Listed]:
-        """Yield the rows to export in place of a listed one.
+    async def complete(self, row: Listed, ttl: float | None) -> AsyncIterator[RowToExport]:
+        """Yield the rows to export in place of one that `ExportFilter` has admitted.
 
-        A head is preceded by its home and all of its segments, and may be newer than the listed
-        one. Segments that have already been exported in this way are left out when they are listed.
+        A head is preceded by its home and all of its segments. It may be newer than the listed one,
+        and then has the TTL that was read together with it.
 
         Raises:
             Unavailable: The collection changed faster than it could be read.
         """
-        if (found := parse_segment_key(row.key)) is not None and found[0] in self._homes:
-            return
         branches: dict[bytes, Branches] = {}
         exported: set[bytes] = set()
         for _ in range(ATTEMPTS):
-            value = decode_value(row.value) if row.value and is_segmented(row.value) else None
-            if value is None or value.owner != row.key:
+            if row.value is None or parse_head(row.value) is None:
                 break
+            value = decode_value(row.value)
+            if value.owner != row.key:  # The head is malformed, or was copied from another key.
+                self.damaged += 1
+                return
             numbers = await reachable(self._kv, value, branches.setdefault(value.home, {}))
             names = {segment_key(value.home, number) for number in numbers or ()}
             async for segment in self._read(sorted(names - exported)):
                 exported.add(segment.key)
-                yield segment
+                yield RowToExport(segment, None)
             if numbers is not None and names <= exported:
-                self._homes.add(value.home)
-                yield Listed(value.home, row.version, row.key)
+                yield RowToExport(Listed(value.home, row.version, row.key), None)
                 break
-            data, version = await self._kv.get_row(row.key)
+            data, version, ttl = await self._kv.get_with_ttl(row.key)
             if data is None:
                 return
-            if version == row.version:  # The collection is damaged, so export it as it is.
-                break
+            if version == row.version:
+                self.damaged += 1
+                return
             row = Listed(row.key, version, data)
         else:
             raise Unavailable(
                 f"could not export the Redis collection {quoted(row.key)} because it kept "
                 "changing; pause its writers, or use `shardkv backup`"
             )
-        yield row
+        yield RowToExport(row, ttl)
 
     async def _read(self, names: list[bytes]) -> AsyncIterator[Listed]:
         """Yield those of the segments that still exist."""

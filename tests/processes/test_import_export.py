@@ -1,11 +1,14 @@
 """Tests for importing and exporting CSV, JSON and TTLs through the CLI, on real processes."""
 
+import json
 from pathlib import Path
 
 import pytest
 
 import shardkv
+from shardkv.interchange.writers import JsonLinesWriter
 from tests.support.processes import Cluster
+from tests.support.redis_keys import Keys
 
 
 @pytest.mark.parametrize("options", [("--format", "csv"), ("--format", "jsonl"), ("--keep-ttl",)])
@@ -27,12 +30,44 @@ def test_keys_and_ttls_survive_an_export(cluster: Cluster, options: tuple[str, .
     assert "skipped 1 keys that have a TTL" in cluster.cli("export", prefix, "-").err
 
 
+def test_the_summary_counts_keys_and_the_other_rows(cluster: Cluster) -> None:
+    rows = b'key\tvalue\na\t"1\na\t2"\n\t3\nb\n'
+    words = ("import", "-", "--prefix", "counted/", "--no-quotes", "--skip-empty-keys")
+
+    done = cluster.cli(*words, stdin=rows)
+    summary = json.loads(cluster.cli(*words, "--json", stdin=rows).out)
+
+    assert done.out.startswith(b"2 keys, ")
+    assert "1 of the 3 rows are duplicates" in done.err
+    assert (summary["files"], summary["duplicates"], summary["empty_keys"]) == (2, 1, 1)
+    assert cluster.cli("get", "counted/a").out == b'2"'
+
+
+def test_a_large_collection_is_never_transferred_without_its_segments(cluster: Cluster) -> None:
+    source = Keys()
+    source.ask(b"RPUSH", b"bare/q", *[b"%0100d" % number for number in range(1000)])
+    bare = JsonLinesWriter().row(b"bare/q", source.stored[b"bare/q"], None)
+    with shardkv.connect(cluster.endpoints) as kv:
+        kv.put_many(source.stored)
+        version = kv.get_row("bare/q").version
+
+        exported = cluster.cli("export", "bare/", "-", "--format", "jsonl")
+        refused = cluster.cli("import", "-", stdin=bare)
+        skipped = cluster.cli("import", "-", "--skip-incomplete", stdin=bare)
+
+        assert exported.out == b"" and "skipped 1 large Redis collections" in exported.err
+        assert refused.status == 1 and "nothing was written" in refused.err
+        assert skipped.out.startswith(b"0 keys, ") and "skipped 1 large" in skipped.err
+        assert kv.get_row("bare/q").version == version
+        kv.delete_many(source.stored)
+
+
 def test_a_spreadsheet_is_imported_whole_or_not_at_all(cluster: Cluster, tmp_path: Path) -> None:
     sheet = tmp_path / "people.csv"
     text = "Nr;Name;Ort\r\n1;Müller;Köln\r\n"
     words = ("import", str(sheet), "--key-field", "Nr", "--value-field", "Ort", "--prefix", "ort/")
 
-    sheet.write_bytes(f"{text}2;Weiß\r\n".encode("cp1252"))
+    sheet.write_bytes(f"{text}2;Weiß;Bonn;Nord\r\n".encode("cp1252"))
     refused = cluster.cli(*words)
     assert refused.status == 1
     assert "line 3" in refused.err and "nothing was written" in refused.err

@@ -81,7 +81,7 @@ def test_a_failed_export_leaves_the_destination_alone(kv: shardkv.Store, tmp_pat
 
 
 def test_an_invalid_last_row_prevents_all_writes(kv: shardkv.Store, tmp_path: Path) -> None:
-    (tmp_path / "in.csv").write_text("key,value\n" + "a,1\n" * 1000 + "b\n")
+    (tmp_path / "in.csv").write_text("key,value\n" + "a,1\n" * 1000 + "b,2,3\n")
 
     with pytest.raises(shardkv.MalformedFile, match="nothing was written") as caught:
         kv.import_file(tmp_path / "in.csv")
@@ -93,9 +93,12 @@ def test_an_invalid_last_row_prevents_all_writes(kv: shardkv.Store, tmp_path: Pa
 def test_a_guess_warns_and_the_last_row_for_a_key_wins(kv: shardkv.Store, tmp_path: Path) -> None:
     (tmp_path / "in.csv").write_text("".join(f"a,{number}\n" for number in range(1000)))
 
-    with pytest.warns(UserWarning, match="header=True or header=False"):
+    with pytest.warns(UserWarning, match="row|line") as caught:
         kv.import_file(tmp_path / "in.csv")
 
+    guess, duplicates = (str(warning.message) for warning in caught)
+    assert "header=True or header=False" in guess
+    assert "999 of the 1000 rows are duplicates" in duplicates
     assert kv.get("a") == b"999"
 
 
@@ -141,6 +144,12 @@ def test_a_failed_write_says_which_lines_were_written(
 
     monkeypatch.setattr(aio.Store, "put", failing)
     asyncio.run(main())
+
+
+def test_an_export_of_no_keys_can_be_imported(kv: shardkv.Store, tmp_path: Path) -> None:
+    for name in ("out.csv", "out.jsonl", "out.json"):
+        kv.export_file(tmp_path / name)
+        assert kv.import_file(tmp_path / name) == (0, 0)
 
 
 def test_an_unwritable_destination_is_named_in_the_error(kv: shardkv.Store, tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ import csv
 import gzip
 import io
 import json
+import re
 import tracemalloc
 from typing import Any
 
@@ -19,6 +20,7 @@ from shardkv.interchange.writers import WRITERS
 from shardkv.limits import KEY_BYTES_MAX, MIB, VALUE_BYTES_MAX
 from shardkv.protocol.files import HEAD, is_head
 
+STRAY_QUOTES = 'key\tvalue\na\t"Heavy\nb\tNut\nc\t12"\n'
 Rows = list[tuple[bytes, bytes, float | None]]
 
 
@@ -75,7 +77,12 @@ def test_csv_as_spreadsheets_save_it(encoding: str, separator: str, newline: str
             {"a": "12345678901234567890.0", "b": "null"},
         ),
         ('{"key": "a", "value": "1"}', {}, {"a": "1"}),
-        ('{"key": "a", "value": "1"}', {"name": "x.json"}, {"key": "a", "value": "1"}),
+        ('{"key": "a", "value": "1"}', {"format": "json"}, {"key": "a", "value": "1"}),
+        ('{"key": "a",\n"value": "1"}', {"name": "x.json", "format": "jsonl"}, {"a": "1"}),
+        ("", {"name": "x.jsonl"}, {}),
+        (STRAY_QUOTES, {"quotes": False}, {"a": '"Heavy', "b": "Nut", "c": '12"'}),
+        (STRAY_QUOTES, {"quotes": True}, {"a": "Heavy\nb\tNut\nc\t12"}),
+        ('key\tvalue\na\t"if x:\n\treturn"', {}, {"a": "if x:\n\treturn"}),
         ('{"key": 1,\r"value": 2}\r\r{"key":"b","value":""}', {}, {"1": "2", "b": ""}),
         ('[{"key": "a", "value_base64": "MQ=="}]', {}, {"a": "1"}),
         ('{"id": 7, "n": "A"}', {"key_field": "id", "value_field": "*"}, {"7": '{"id":7,"n":"A"}'}),
@@ -93,7 +100,10 @@ def test_layouts_that_need_no_guess(text: str, options: dict[str, Any], expected
         ("user/1,Ada", {"user/1": "Ada"}, "read as data"),
         ("a;1,5\nb;2", {"a": "1,5", "b": "2"}, "split at ';'"),
         ("Prices;\n;\nkey;value\na;1", {"a": "1"}, "title above the header on line 3"),
-        ("key,value,ttl,type\na,1,60,MX", {"a": "1"}, "ignored: 'ttl', 'type'"),
+        ("key,value\na\nb,2\nc", {"a": "", "b": "2", "c": ""}, "2 rows have fewer than 2 cells"),
+        ("key,value,ttl\na,1", {"a": "1"}, "the first on line 2"),
+        (STRAY_QUOTES.replace("\t", ","), {"a": "Heavy\nb,Nut\nc,12"}, "--no-quotes"),
+        ("key,value,ttl,type\na,1,60,MX", {"a": "1"}, "ignored: 'ttl', 'type'; to make the keys"),
         ('{"key":"a","value":1,"ttl":60,"type":"MX"}', {"a": "1"}, "'ttl', 'type'"),
     ],
 )
@@ -102,6 +112,7 @@ def test_every_guess_is_reported(text: str, expected: object, warning: str) -> N
 
     assert pairs(text) == expected
     assert warning in warnings[0]
+    assert len(warnings) == len(set(warnings))
     assert all(ttl is None for _, _, ttl in rows)
 
 
@@ -114,9 +125,17 @@ def test_ttls_come_from_the_ttl_field_or_a_chosen_one() -> None:
 RECORD = '{"key":"a","value":"1"}\n'
 REJECTED = [
     ('key,value\na,"1\n2"\n\nb,1,5', 5, "expected 2 columns but found 3"),
-    ("sep=;\rkey;value\ra", 3, "expected 2 columns but found 1"),
+    ("sep=;\rkey;value\ra,1", 3, "expected 2 columns but found 1"),
+    (written("csv", [(b"a", b"123", 60)])[:-7], 2, "export is truncated"),
+    ("```csv\nkey,value\na,1\n```", 4, "remove the line"),
+    ("key|value\na|1\n(1 row)", 3, "remove the line"),
+    (STRAY_QUOTES, 2, "spans 3 lines that look like rows"),
+    ('key\tvalue\n"a\t1\nb"\t2', 2, "spans 2 lines that look like rows"),
+    ('key\tvalue\na\t"Heavy" duty', 2, "--no-quotes"),
+    ("/srv/a:" * 100_000 + " b,c", 1, "key is 700002 bytes"),
+    ('{\n"key": "a",\n"value": "1"\n}', None, "--format jsonl for one record"),
     ('key,value\na,"open\nb,2\n', 2, "invalid quoting"),
-    ("key,value\n,1", 2, "key is empty"),
+    ("key,value\n,1", 2, "key is empty.*--skip-empty-keys"),
     ("key,value\na,1\nkey,value", 3, "header is repeated"),
     ("key,value,ttl\na,1,-1", 2, "TTL '-1'"),
     ("key,value,ttl,escaped\na,base64:?,,value", 2, "not valid base64"),
@@ -158,6 +177,45 @@ def test_an_invalid_or_ambiguous_file_is_rejected(data: str, line: int | None, c
         read(data)
 
     assert caught.value.line == line
+
+
+@pytest.mark.parametrize("more", ["", ', "ttl": 60', ', "note": "x"'])
+def test_a_json_file_with_one_record_is_ambiguous(more: str) -> None:
+    with pytest.raises(MalformedFile, match="--format json for one key per name"):
+        read(f'{{"key": "a", "value": "1"{more}}}', "one.json")
+
+
+def test_rows_with_an_empty_key_can_be_skipped() -> None:
+    assert read("key,value\na,1\n,2\n,3", skip_empty_keys=True) == (
+        [(b"a", b"1", None)],
+        ["skipped 2 rows with an empty key, the first on line 3"],
+    )
+
+
+@pytest.mark.slow
+def test_duplicates_are_counted_without_holding_the_keys_in_memory() -> None:
+    file = io.BytesIO(b"".join(b"%01000d,v\n" % (number % 4000) for number in range(5000)))
+    tracemalloc.start()
+    try:
+        source = Source(file, "", b"", ImportOptions(header=False), pytest.fail)
+        assert tracemalloc.get_traced_memory()[1] < MIB
+    finally:
+        tracemalloc.stop()
+    assert (source.rows, source.duplicates) == (5000, 1000)
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "line"),
+    [
+        (b"a", b"-12", b"a,-12,,"),
+        (b"-1", b"+0.75e-3", b"-1,+0.75e-3,,"),
+        (b"a", b"-1+2", b"a,'-1+2,,value"),
+        (b"a", b"-1\n", b'a,"\'-1\n",,value'),
+        (b"-1", b"5+cmd|x!A0", b"'-1,5+cmd|x!A0,,key"),
+    ],
+)
+def test_plain_numbers_are_not_escaped(key: bytes, value: bytes, line: bytes) -> None:
+    assert WRITERS["csv"]().row(key, value, None) == line + b"\r\n"
 
 
 @pytest.mark.parametrize(
@@ -222,7 +280,7 @@ def test_export_then_import_is_exact(rows: Rows) -> None:
 @settings(deadline=None, derandomize=True)
 @given(st.lists(st.tuples(TEXT.filter(bool), TEXT, st.none()), max_size=4))
 def test_a_json_object_restores_text_exactly(rows: Rows) -> None:
-    assert read(written("json", rows)) == (rows, [])
+    assert read(written("json", rows), format="json") == (rows, [])
 
 
 @pytest.mark.slow
@@ -233,7 +291,8 @@ def test_no_cell_is_a_formula_whichever_separator_a_spreadsheet_expects(rows: Ro
     text = written("csv", rows).decode()
     for separator in ",;\t":
         for cells in csv.reader(io.StringIO(text, newline=""), delimiter=separator):
-            assert not [cell for cell in cells if cell.lstrip().startswith(tuple("=+-@"))]
+            signed = [cell for cell in cells if cell.lstrip().startswith(tuple("=+-@"))]
+            assert all(re.fullmatch(r"[-+][0-9.eE+-]+(,[^(|!]*)?", cell) for cell in signed)
 
 
 @pytest.mark.slow

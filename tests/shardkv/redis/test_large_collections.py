@@ -130,7 +130,7 @@ async def test_an_export_has_a_whole_collection_that_changes_meanwhile(world: Wo
     await client.ask(["RPUSH", "q", *MEMBERS[:300]])
     (head,) = [row async for row in world.kv.list("q", values=True)]
 
-    async for row in SegmentExporter(world.kv).complete(head):
+    async for row, _ in SegmentExporter(world.kv).complete(head, None):
         if not exported:
             await client.ask("LTRIM q 100 199")
             await asyncio.sleep(1)

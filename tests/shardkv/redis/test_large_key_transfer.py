@@ -15,8 +15,11 @@ from shardkv.backup.create import BackupCreator
 from shardkv.cli.export_command import ExportWriter
 from shardkv.cli.failures import Failure
 from shardkv.cli.import_command import put_rows
+from shardkv.client.export_filter import ExportFilter
+from shardkv.client.row_import import RowImporter
 from shardkv.healing.planner import HealPolicy
 from shardkv.interchange.redis_segments import CollectionSurvey
+from shardkv.interchange.rows import MalformedFile
 from shardkv.protocol.lists import Listed
 from shardkv.redis import segment_gc
 from shardkv.redis.commands import keys
@@ -111,19 +114,24 @@ def test_a_backup_has_whole_collections(seed: int, monkeypatch: pytest.MonkeyPat
 
 
 async def exported(world: World, prefix: str = "") -> list[Row]:
-    exporter = SegmentExporter(world.kv)
+    selection, exporter = ExportFilter(world.kv, keep_ttl=False), SegmentExporter(world.kv)
     return [
         (row.key, row.value or b"")
         async for listed in world.kv.list(prefix, values=True)
-        async for row in exporter.complete(listed)
+        if await selection.admits(listed, None)
+        async for row, _ in exporter.complete(listed, None)
     ]
 
 
-async def imported(world: World, rows: list[Row], prefix: bytes = b"") -> None:
+async def imported(
+    world: World, rows: list[Row], prefix: bytes = b"", keeps_segments: bool = False
+) -> None:
     survey = CollectionSurvey()
     for row in rows:
         survey.add(*row)
-    await put_rows(world.kv, iter(rows), prefix, survey=survey)
+    writer = RowImporter(world.kv, prefix, survey, keeps_segments)
+    await writer.prepare(reads_store=True, skip_incomplete=False)
+    await put_rows(world.kv, iter(rows), prefix, writer=writer)
 
 
 @pytest.mark.release
@@ -228,9 +236,12 @@ async def test_a_head_and_its_segments_may_be_imported_separately(world: World) 
     await imported(world, [head])
     assert await members(world.client(1), "list", "q") == MEMBERS
 
+    await segment_gc.sweep(world.kv, b"{")
     await client.ask("DEL q")
     assert not await leaked(world.kv)
-    await imported(world, parts)
+    with pytest.raises(MalformedFile, match="'q' is a large Redis collection"):
+        await imported(world, [head])
+    await imported(world, parts, keeps_segments=True)
     await imported(world, [head])
     await segment_gc.sweep(world.kv, b"{")
     assert await members(client, "list", "q") == MEMBERS
@@ -242,15 +253,31 @@ async def test_importing_segments_without_their_head_leaves_their_collection_int
 ) -> None:
     client = world.client()
     await fill(client, "list", "q")
-    parts = await exported(world, "{q}")
+    *parts, home, _ = await exported(world, "q")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(keys, "MOVED_BYTES_MAX", 0)  # It keeps its segments.
         await client.ask("RENAME q r")
 
-    await imported(world, parts)
+    await imported(world, [*parts, home], keeps_segments=True)
+    await imported(world, [*parts, home])
+    await imported(world, [home])
     await segment_gc.sweep(world.kv, b"{")
 
     assert await members(world.client(1), "list", "r") == MEMBERS
+
+
+@story
+async def test_a_collection_that_is_replaced_during_its_export_has_the_new_ttl(
+    world: World,
+) -> None:
+    await fill(world.client(), "list", "q")
+    (head,) = [row async for row in world.kv.list("q", values=True)]
+    await world.client().ask("DEL q", "SET q new EX 60")
+    assert not await leaked(world.kv)
+
+    ((row, ttl),) = [each async for each in SegmentExporter(world.kv).complete(head, None)]
+
+    assert row.value == b"new" and ttl is not None and 50 < ttl <= 60
 
 
 @story
