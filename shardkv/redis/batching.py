@@ -14,6 +14,7 @@ Scripts queue in the same lanes, but form rounds of their own, which run in a wo
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
@@ -25,6 +26,7 @@ from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.executor import CommandExecutor
+from shardkv.redis.outages import RunDeadline, wait_out_outage, waits_for_store
 from shardkv.redis.scripts import SCRIPTS
 
 ROUND_COMMANDS_MAX: Final = 512
@@ -44,6 +46,7 @@ class Request:
         is_whole: Whether the commands must see a consistent snapshot.
         ticket: For a blocking command, its position in the waiting order. The lowest runs first.
         is_wanted: Called when the round starts. If it returns False, the commands are skipped.
+        waits: Whether the commands wait out an outage of the store (`outages.py`).
     """
 
     def __init__(
@@ -52,10 +55,13 @@ class Request:
         is_whole: bool = False,
         ticket: int | None = None,
         is_wanted: Callable[[], bool] = lambda: True,
+        *,
+        waits: bool = True,
     ) -> None:
         self.calls, self.is_whole, self.ticket, self.is_wanted = calls, is_whole, ticket, is_wanted
         self.names = names_of(calls)
         self.has_scripts = any(call.name in SCRIPTS for call in calls)
+        self.waits = waits
         self.size = sum([len(arg) for call in calls for arg in call.args])
         self.answers: asyncio.Future[list[Reply] | None]
         self.answers = asyncio.get_running_loop().create_future()
@@ -94,20 +100,35 @@ class CommandBatcher:
     async def run(
         self, calls: Sequence[Call], watched: Mapping[bytes, int] | None = None
     ) -> list[Reply] | None:
-        """See `CommandExecutor.run`."""
-        request = Request(calls, is_whole=watched is not None)
+        """See `CommandExecutor.run`.
+
+        Raises:
+            Disconnect: The commands waited for the store in vain.
+        """
+        if watched is None and not waits_for_store(calls):
+            return await self._run(calls, watched, waits=False)
+        work = partial(self._run, calls, watched, waits=True)
+        return await wait_out_outage(work, self.runner.timeout)
+
+    async def _run(
+        self, calls: Sequence[Call], watched: Mapping[bytes, int] | None, *, waits: bool
+    ) -> list[Reply] | None:
+        request = Request(calls, is_whole=watched is not None, waits=waits)
         writes = request.has_scripts or any(call.command.flags == "write" for call in calls)
         limit = LARGE_TRANSACTION_OPERATIONS_MAX
         if len(request.names) > limit and (writes or request.is_whole):
             raise ErrorReply(f"ERR transaction too large: the limit is {limit} keys")
-        if watched:  # A changed key would fail the whole round.
-            return await self.runner.run(calls, watched)
-        if not request.names or (len(request.names) > 1 and not writes):
-            return await self.runner.run(calls, watched)
-        return await self._wait_for(request)
+        # A changed watched key would fail the whole round.
+        if watched or not request.names or (len(request.names) > 1 and not writes):
+            deadline = RunDeadline(self.runner.start_timeout(), waits=waits)
+            return await self.runner.run(calls, watched, retry_policy=deadline)
+        try:
+            return await (self.join(request) if waits else self._join_with_timeout(request))
+        finally:
+            request.on_abandoned()
 
-    async def _wait_for(self, request: Request) -> list[Reply] | None:
-        """Queue a request, and abandon it if it times out or the caller is canceled.
+    async def _join_with_timeout(self, request: Request) -> list[Reply] | None:
+        """Queue a request, and end it with an error if it times out.
 
         The timeout includes the wait for earlier rounds. Otherwise, the client could time out first
         and retry a command that is still going to run.
@@ -128,7 +149,6 @@ class CommandBatcher:
             return await self.join(request)
         finally:
             timer.cancel()
-            request.on_abandoned()
 
     def join(self, request: Request) -> "asyncio.Future[list[Reply] | None]":
         """Queue a request for the next round on its keys. The result is None if it is skipped."""
@@ -174,11 +194,13 @@ class CommandBatcher:
         """Run one round. After a conflict, the retry includes newly queued requests."""
         is_whole = any(each.is_whole for each in taken)
         some: list[Request] = []
-        retry_policy = self.runner.start_timeout()
+        retry_policy = RunDeadline(self.runner.start_timeout(), waits=False)
 
         def calls() -> list[Call]:
-            _fill(taken, lane, is_whole)
+            if scope.when() is None:  # An abandoned round is about to be canceled.
+                _fill(taken, lane, is_whole)
             some[:] = _in_order([e for e in taken if e.is_wanted() and not e.answers.done()])
+            retry_policy.waits = any(each.waits for each in some)
             for each in some:
                 each.retry_policy, each.on_abandoned = retry_policy, stop_if_abandoned
             return [call for each in some for call in each.calls]
@@ -188,7 +210,7 @@ class CommandBatcher:
 
         def stop_if_abandoned() -> None:
             # This also withdraws a commit that is waiting for a leader.
-            if is_running and not scope.expired() and all(each.answers.done() for each in some):
+            if is_running and scope.when() is None and all(each.answers.done() for each in some):
                 scope.reschedule(0)
 
         is_running = True
@@ -226,11 +248,7 @@ class CommandBatcher:
 
 
 def _time_out(request: Request) -> None:
-    if request.retry_policy is not None and request.has_scripts:
-        return  # A script has its own time limit, which does not count toward the timeout.
-    if request.retry_policy is not None and any(
-        call.command.flags == "write" for call in request.calls
-    ):
+    if request.retry_policy is not None:
         request.end(OutcomeUnknown("request timed out: the write may have been applied"))
     else:
         request.end(Unavailable("timed out behind other commands on this key: nothing was done"))

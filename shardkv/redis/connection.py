@@ -18,13 +18,14 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from shardkv.client.clerk import for_each_key
 from shardkv.errors import (
     InvalidArgument,
     NotAllowed,
     NotANumber,
+    OutcomeUnknown,
     Overloaded,
     ShardKVError,
     Unavailable,
@@ -50,6 +51,7 @@ from shardkv.redis.data.rows import store_key
 from shardkv.redis.disconnects import GAVE_UP_SECONDS, LingeringClose
 from shardkv.redis.errors import NO_AUTH, error_reply_for, loading
 from shardkv.redis.keyspace_commands import WHOLE, check_permissions
+from shardkv.redis.outages import Disconnect, is_outage, wait_out_outage, waits_for_store
 from shardkv.redis.parsing import MalformedRequest, OversizedRequest, Parser, single_get_or_set
 from shardkv.redis.pubsub import (
     SUBSCRIPTIONS,
@@ -73,6 +75,7 @@ if TYPE_CHECKING:
     from shardkv.redis.accounts import Account
     from shardkv.redis.gateway import Gateway
 
+T = TypeVar("T")
 log = logging.getLogger("shardkv.redis")
 WAITING_MAX: Final = 1_024
 """Number of queued requests on a connection at which the gateway pauses reading."""
@@ -214,11 +217,27 @@ class Connection(asyncio.Protocol):
         oldest = self._replies[0]
         waited = self.gateway.timer() - max(oldest.began, self._last_read_at)
         if oldest.protocol and waited >= GAVE_UP_SECONDS:
-            self._is_aborted = True
-            self.close_after_replies()
-            for work in (self._task, *[answer.work for answer in self._replies]):
-                if work is not None:
-                    work.cancel()
+            self._withdraw_commands()
+
+    def _withdraw_commands(self) -> None:
+        """Drop the queued commands and cancel those in flight, since the client may resend them."""
+        self._is_aborted = True
+        self.close_after_replies()
+        for work in (self._task, *[answer.work for answer in self._replies]):
+            if work is not None:
+                work.cancel()
+
+    def _disconnect(self, why: Exception) -> None:
+        """Send the completed replies and drop the connection, as a failing Redis does."""
+        if not self._is_aborted:
+            log.warning(
+                "closing the connection of %s because the cluster is unavailable: %s",
+                self.address.decode(),
+                why,
+            )
+        self._withdraw_commands()
+        self._flush()
+        self.abort()
 
     def _drop_pending_commands(self) -> None:
         log.warning(
@@ -639,10 +658,13 @@ class Connection(asyncio.Protocol):
         act, arity = WHOLE[name]
         check_arity(name, arity, len(words))
         work = partial(act, self.account.listing, self.db, words[1:])
+        is_flush = name in ("flushall", "flushdb")
         if self._transaction.queue is None:
             check_permissions(name, self.db, self.account.who)
-            return self._start_task(lambda: _single_reply(work()), 1)
-        if name in ("flushall", "flushdb"):
+            # A resent flush would also delete the keys that were written in the meantime.
+            run = work if is_flush else partial(self._wait_out_outage, work)
+            return self._start_task(lambda: _single_reply(run()), 1)
+        if is_flush:
             raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
         self._transaction.queue.append(KeyspaceQuery(work))
         self._reply(QUEUED)
@@ -668,9 +690,16 @@ class Connection(asyncio.Protocol):
             raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
         if name == "pubsub":
             work = partial(self.account.subscribers.pubsub, words[1:])
-        else:
-            work = partial(self._subscriber.answer, self.account.channels, words, self._requests)
-        return self._start_task(lambda: _single_reply(work()), 1)
+            return self._start_task(lambda: _single_reply(self._wait_out_outage(work)), 1)
+        return self._start_task(lambda: self._change_subscriptions(words), 1)
+
+    async def _change_subscriptions(self, words: Sequence[bytes]) -> Sequence[Reply]:
+        try:
+            return [await self._subscriber.answer(self.account.channels, words, self._requests)]
+        except ShardKVError as error:
+            if is_outage(error):  # It may have dropped the other subscriptions, so do not retry.
+                raise Disconnect(str(error)) from error
+            raise
 
     def _start_server_command(self, name: str, words: Sequence[bytes]) -> bool:
         act, arity = ABOUT[name]
@@ -702,7 +731,7 @@ class Connection(asyncio.Protocol):
         clients send a plain INFO when they connect.
         """
         with suppress(NotAllowed):  # Do not reveal keys that this user may not read.
-            info += await self.account.listing.keyspace()
+            info += await self._wait_out_outage(self.account.listing.keyspace)
         return [info]
 
     def _start_key_command(self, name: str, words: Sequence[bytes]) -> bool:
@@ -746,7 +775,12 @@ class Connection(asyncio.Protocol):
         runner = account.runner
         if runner.is_busy(name):  # Joining the key's next round costs nothing extra.
             return None
-        return fast_path.begin(account.kv, call, self.gateway.clock, runner.cache, account.counters)
+        try:
+            return fast_path.begin(
+                account.kv, call, self.gateway.clock, runner.cache, account.counters
+            )
+        except Overloaded:  # Requests pile up during an outage, and the slow path can wait.
+            return None
 
     def _on_fast_path_done(
         self,
@@ -763,14 +797,14 @@ class Connection(asyncio.Protocol):
                 self.gateway.accounts.lookups[result.version != 0] += 1
         except asyncio.CancelledError:  # The client has timed out.
             return
-        except SLOW_PATH_ERRORS:
-            if self._is_aborted:
-                return
-            task = answer.work = asyncio.ensure_future(self._retry_on_slow_path(answer, call, name))
-            self.gateway.tasks.add(task)
-            task.add_done_callback(self.gateway.tasks.discard)
-            return
         except Exception as error:
+            waits = waits_for_store([call])
+            if isinstance(error, SLOW_PATH_ERRORS) or (waits and is_outage(error)):
+                self._start_slow_path(answer, call, name)
+                return
+            if waits and isinstance(error, OutcomeUnknown):
+                self._disconnect(error)
+                return
             reply = error_reply(error)
         self._release_key(name)
         self._set_reply(answer, reply)
@@ -781,11 +815,16 @@ class Connection(asyncio.Protocol):
             self._is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._process_requests)
 
+    def _start_slow_path(self, answer: ReplySlot, call: Call, name: bytes) -> None:
+        if not self._is_aborted:
+            task = answer.work = asyncio.ensure_future(self._retry_on_slow_path(answer, call, name))
+            self.gateway.tasks.add(task)
+            task.add_done_callback(self.gateway.tasks.discard)
+
     async def _retry_on_slow_path(self, answer: ReplySlot, call: Call, name: bytes) -> None:
         """Run a command on the slow path after the fast path could not produce its reply."""
-        (reply,) = await self._execute_calls([call])
+        await self._run_and_set_replies(partial(self._execute_calls, [call]), [answer])
         self._release_key(name)
-        self._set_reply(answer, reply)
         self._process_requests()
 
     def _release_key(self, name: bytes) -> None:
@@ -827,6 +866,8 @@ class Connection(asyncio.Protocol):
         """
         if not await self._run_and_set_replies(partial(self._execute_calls, calls), answers):
             for call, answer in zip(calls, answers, strict=True):
+                if self._is_aborted:
+                    break
                 self._process_requests()
                 if self._is_write_paused:
                     await self._drained.wait()
@@ -859,6 +900,9 @@ class Connection(asyncio.Protocol):
         """Run `work` and fill the slots with its replies. Return False if it returned none."""
         try:
             replies = await work()
+        except Disconnect as why:
+            self._disconnect(why)
+            return True
         except Exception as error:
             replies = [error_reply(error)] * len(answers)
         if not replies:
@@ -866,6 +910,9 @@ class Connection(asyncio.Protocol):
         for answer, reply in zip(answers, replies, strict=True):
             self._set_reply(answer, reply)
         return True
+
+    async def _wait_out_outage(self, work: Callable[[], Awaitable[T]]) -> T:
+        return await wait_out_outage(work, self.account.runner.runner.timeout)
 
     async def _execute_calls(self, calls: Sequence[Call]) -> Sequence[Reply]:
         """Run commands as one transaction. Return no replies if they must run separately."""
@@ -944,16 +991,21 @@ class Connection(asyncio.Protocol):
 
     async def _watch(self, names: Sequence[bytes]) -> Sequence[Reply]:
         new = [name for name in names if name not in self._transaction.watched]
-        ttl_results, failure = await for_each_key(self.account.kv.get_ttl, new)
-        if failure is not None:
+        try:
+            versions = await self._wait_out_outage(partial(self._read_versions, new))
+        except ShardKVError:
             # The client has pipelined more commands, since WATCH never fails in Redis.
             if self._requests or self._unparsed:
                 self._transaction.fail_watch()
-            raise failure
-        self._transaction.watch(
-            {name: ttl_result.version for name, ttl_result in ttl_results.items()}
-        )
+            raise
+        self._transaction.watch(versions)
         return [OK]
+
+    async def _read_versions(self, names: Sequence[bytes]) -> dict[bytes, int]:
+        ttl_results, failure = await for_each_key(self.account.kv.get_ttl, names)
+        if failure is not None:
+            raise failure
+        return {name: ttl_result.version for name, ttl_result in ttl_results.items()}
 
     async def _execute_transaction(
         self, queued: Sequence[QueuedCommand], watched: dict[bytes, int]
@@ -963,7 +1015,7 @@ class Connection(asyncio.Protocol):
         if FAILED_WATCH in watched:
             return [NULL_ARRAY]
         queries = [each for each in queued if isinstance(each, KeyspaceQuery)]
-        listed = iter(await _run_keyspace_queries(queries))
+        listed = iter(await self._wait_out_outage(partial(_run_keyspace_queries, queries)))
         calls = [each for each in queued if isinstance(each, Call)]
         replies = await self.account.runner.run(calls, watched)
         if replies is None:

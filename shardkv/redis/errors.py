@@ -2,7 +2,7 @@
 
 Clients act on the first word of an error. Redis Cluster clients retry `TRYAGAIN`, so it is used
 only if the command certainly had no effect. No client recognizes `OUTCOMEUNKNOWN`, so none retries
-it automatically.
+it automatically. During an outage, most commands get neither of them; see `outages.py`.
 """
 
 from typing import Final

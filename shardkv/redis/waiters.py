@@ -18,11 +18,14 @@ all of them are woken.
 
 **A disconnected client consumes nothing.** It is excluded from the next attempt. If an attempt was
 already in flight and popped an element, the element is pushed back.
+
+**An outage loses no element.** An attempt that is in flight waits for its outcome, even past the
+command's timeout, and so does the write that pushes an element back.
 """
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from itertools import count, islice
 from typing import Any, Final
 
@@ -37,6 +40,7 @@ from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import BlockingAttempt, store_key
 from shardkv.redis.data.stream import Stream
 from shardkv.redis.errors import error_reply_for
+from shardkv.redis.outages import Contended, Disconnect, wait_out_outage
 
 log = logging.getLogger("shardkv.redis")
 WOKEN_AT_ONCE: Final = 8
@@ -112,7 +116,7 @@ class Waiters:
         """Wait for the command's reply. Cancellation means that the client has disconnected.
 
         Raises:
-            ErrorReply, ShardKVError: See `CommandExecutor.run`.
+            ErrorReply, ShardKVError, Disconnect: See `CommandBatcher.run`.
         """
         waiter = _Waiter(call, next(self._count))
         serving = self._begin(self._serve(client, waiter))
@@ -181,12 +185,6 @@ class Waiters:
             waiter.is_due = False
             try:
                 found = await self._attempt(waiter)
-            except ShardKVError as error:
-                waiter.is_due = True
-                if not (isinstance(error, Unavailable | Overloaded) and error.retriable):
-                    raise
-                await asyncio.sleep(POLL_SECONDS)
-                continue
             except BaseException:
                 waiter.is_due = True
                 raise
@@ -202,9 +200,21 @@ class Waiters:
 
         Return None if the waiter ended before the attempt started.
         """
-        request = Request([waiter.call], False, waiter.ticket, lambda: not waiter.is_over)
-        answers = await self._rounds.join(request)
-        return None if answers is None else answers[0]
+        return await self._run(waiter.call, waiter.ticket, lambda: not waiter.is_over)
+
+    async def _run(
+        self, call: Call, ticket: int | None = None, is_wanted: Callable[[], bool] = lambda: True
+    ) -> Reply:
+        """Run a command through any outage or conflict. See `Request` for the arguments."""
+        while True:
+            try:
+                answers = await wait_out_outage(
+                    lambda: self._rounds.join(Request([call], False, ticket, is_wanted)), None
+                )
+            except Contended:
+                await asyncio.sleep(POLL_SECONDS)
+            else:
+                return None if answers is None else answers[0]
 
     def _yield_to_earlier_waiters(self, waiter: _Waiter) -> bool:
         """Wake the existing waiters of this waiter's keys, and return whether any key has a queue.
@@ -223,10 +233,10 @@ class Waiters:
         """Push back an element that was popped for a client that has since disconnected."""
         try:
             if words := undo_command(call.name, call.args, await serving):
-                answers = await self._rounds.run([Call(words[0].decode(), words[1:], call.db)])
-                if answers and isinstance(answers[0], ErrorReply):
-                    raise answers[0]
-        except (ErrorReply, ShardKVError) as error:
+                reply = await self._run(Call(words[0].decode(), words[1:], call.db))
+                if isinstance(reply, ErrorReply):
+                    raise reply
+        except (ErrorReply, ShardKVError, Disconnect) as error:
             log.warning(
                 "the %s of a disconnected client may have lost an element: %s", call.name, error
             )

@@ -8,7 +8,8 @@ import pytest
 
 from shardkv import aio
 from shardkv.client.clerk import Clerk
-from shardkv.redis.batching import CommandBatcher
+from shardkv.errors import VersionMismatch
+from shardkv.redis.batching import CommandBatcher, Request
 from shardkv.redis.commands.table import Call, call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.executor import CommandExecutor
@@ -99,28 +100,33 @@ def test_a_remembered_value_is_used_only_while_it_is_so(
             assert await ask(one, "HGET h n") == b"40"
             assert counts == {"txn": 0, "get_with_ttl": 0, "get_ttl": 1}
             assert await ask(one, "HINCRBY h n 1") == 41
-            assert counts == {"txn": 1, "get_with_ttl": 0, "get_ttl": 1}
+            assert counts == {"txn": 1, "get_with_ttl": 0, "get_ttl": 2}
 
     asyncio.run(use())
 
 
-def test_a_write_asks_again_when_its_key_ends(
+def test_a_request_does_not_join_a_round_that_was_just_abandoned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another gateway may have said that, which is no new version: the write would end, too."""
+    """The round's only client leaves in the event loop iteration in which its commit conflicts."""
 
     async def use() -> None:
         async with aio.open(tmp_path / "store", shards=1) as kv:
-            now = time.time()
-            one = CommandBatcher(CommandExecutor(kv, lambda: now))
-            await ask(one, "HSET h a 1")
-            await kv.expire("h", 1000)
-            now += 0.2
-            counts = counted(kv, monkeypatch)
+            rounds = CommandBatcher(CommandExecutor(kv, time.time))
+            await ask(rounds, "RPUSH q a b")
+            latecomer = Request([asked("LPOP q")])
 
-            await ask(one, "HSET h b 1")
+            async def conflict(*args: object, **more: object) -> None:
+                monkeypatch.undo()
+                rounds.join(latecomer)
+                leaving.cancel()
+                await asyncio.sleep(0)
+                raise VersionMismatch(1)
 
-            assert counts == {"txn": 1, "get_with_ttl": 0, "get_ttl": 1}
-            assert await ask(one, "TTL h") == 1000
+            monkeypatch.setattr(kv, "txn", conflict)
+            leaving = asyncio.ensure_future(ask(rounds, "RPOP q"))
+
+            assert await latecomer.answers == [b"a"]
+            await rounds.close()
 
     asyncio.run(use())

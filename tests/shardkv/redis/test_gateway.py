@@ -11,7 +11,7 @@ from redis import asyncio as redis
 from redis.exceptions import ResponseError, WatchError
 
 from shardkv import aio
-from shardkv.errors import Unavailable
+from shardkv.errors import IncompatibleCluster
 from shardkv.redis import keyspace_commands, transaction
 from shardkv.redis.gateway import Gateway, serving
 from shardkv.redis.server_commands import SERVED
@@ -142,7 +142,7 @@ def test_what_fails_half_way_is_not_taken_for_done_or_undone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def fail(*args: Any, **more: Any) -> None:
-        raise Unavailable("nothing was done")
+        raise IncompatibleCluster("nothing was done")
 
     async def use() -> None:
         async with served(tmp_path) as (gateway, client), wired(gateway.port) as wire:

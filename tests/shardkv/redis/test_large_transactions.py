@@ -75,7 +75,8 @@ async def test_a_large_transaction_gets_more_time(world: World) -> None:
         node.crash()
 
     begun = loop.time()
-    answer = await client.ask(mset([str(number) for number in range(4000)], ""))
+    # Without the push, the pipeline would wait for the end of the outage.
+    answer = await client.ask(mset([str(number) for number in range(4000)], ""), "RPUSH q x")
 
     assert answer.startswith("TRYAGAIN")
     assert timeout + 1.9 < loop.time() - begun < timeout + 2.5

@@ -1,0 +1,129 @@
+"""Tests for what clients, and queue workers in particular, see while the cluster has no quorum."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from shardkv.redis.outages import OUTAGE_SECONDS
+from tests.support.redis_cluster import World, played, story
+
+pytestmark = pytest.mark.slow
+
+
+@asynccontextmanager
+async def lost_quorum(world: World, key: str = "q") -> AsyncIterator[None]:
+    """Leave only the key's leader running. It still serves a cached key's commit, in vain."""
+    (shard,) = await world.kv.shards_of([key])
+    assert world.kv.config is not None
+    leader = world.cluster.leader(world.kv.config.shards[shard])
+    others = [node for node in world.cluster.nodes.values() if node is not leader]
+    for node in others:
+        node.crash()
+    yield
+    for node in others:
+        await node.start()
+
+
+def timeout_of(world: World) -> float:
+    return world.account().runner.runner.timeout
+
+
+@pytest.mark.parametrize(
+    ("commands", "reply", "left"),
+    [
+        (["BRPOP q 1"], ["q", "b"], ["a"]),
+        (["BLMOVE q other LEFT LEFT 1"], "a", ["b"]),
+        (["LPOP q"], "a", ["b"]),
+        (["MULTI", "RPUSH q c", "HSET unacked tag c", "EXEC"], [3, 1], ["a", "b", "c"]),
+        (["WATCH q", "MULTI", "LPOP q", "EXEC"], ["a"], ["b"]),
+        (["PUBLISH heartbeat x"], 0, ["a", "b"]),
+        (["SET lock 1 NX PX 9000"], "OK", ["a", "b"]),
+        (["LLEN q"], 2, ["a", "b"]),
+        (["MGET x y"], [None, None], ["a", "b"]),
+        (["KEYS q*"], ["q"], ["a", "b"]),
+    ],
+)
+def test_a_command_gets_its_true_reply_after_an_outage(
+    commands: list[str], reply: Any, left: list[str]
+) -> None:
+    async def tell(world: World) -> None:
+        client = world.client()
+        await client.ask("RPUSH q a b")
+        async with lost_quorum(world):
+            client.send(*commands)
+            await asyncio.sleep(3 * timeout_of(world))
+
+        assert [await client.next() for _ in commands][-1] == reply
+        assert await client.ask("LRANGE q 0 -1") == left
+
+    played(tell, gateways=1)
+
+
+@pytest.mark.parametrize("command", ["GET q", "SET q 1", "DEL q", "HSET q f v", "SUBSCRIBE q"])
+def test_a_long_outage_closes_the_connection_without_a_reply(command: str) -> None:
+    async def tell(world: World) -> None:
+        client = world.client()
+        await client.ask("GET q", "DEL q")
+        async with lost_quorum(world):
+            client.send("PING", command, "PING")
+            await asyncio.sleep(OUTAGE_SECONDS + 3 * timeout_of(world))
+
+            assert [*client.heard] == ["PONG"] and client.is_closing()
+            assert not world.gateways[0].connections
+
+    played(tell, gateways=1)
+
+
+@story
+async def test_an_element_popped_for_a_client_that_left_in_an_outage_returns(world: World) -> None:
+    client = world.client()
+    await client.ask("RPUSH q a b")
+    async with lost_quorum(world):
+        client.send("BRPOP q 1")
+        await asyncio.sleep(1)
+        client.close()
+        await asyncio.sleep(2 * OUTAGE_SECONDS)
+    await asyncio.sleep(10)
+
+    assert await world.client().ask("LRANGE q 0 -1") == ["a", "b"]
+
+
+@story
+async def test_subscribers_and_blocked_clients_outlast_an_outage(world: World) -> None:
+    subscriber, blocked = world.client(), world.client()
+    await subscriber.ask("SUBSCRIBE news")
+    blocked.send("BRPOP q 0")
+    await asyncio.sleep(1)
+    async with lost_quorum(world):
+        await asyncio.sleep(2 * OUTAGE_SECONDS)
+
+    await world.client(1).ask("PUBLISH news x", "MULTI", "RPUSH q a", "EXEC")
+
+    assert await subscriber.next() == ["message", "news", "x"]
+    assert await blocked.next() == ["q", "a"]
+
+
+@story
+async def test_a_conflict_after_an_outage_is_retried(world: World) -> None:
+    clients = [world.client(0), world.client(1)]
+    async with lost_quorum(world):
+        for client in clients:
+            client.send("HSETNX q owner me")
+        await asyncio.sleep(3 * timeout_of(world))
+
+    assert sorted([await client.next() for client in clients]) == [0, 1]
+
+
+@story
+async def test_a_push_fails_in_time_while_it_shares_a_round_with_a_pop(world: World) -> None:
+    worker, producer = world.client(), world.client()
+    await producer.ask("RPUSH q a b")
+    async with lost_quorum(world):
+        worker.send("BLPOP q 1")
+        producer.send("RPUSH q c")
+        assert (await producer.next(timeout_of(world) + 0.5)).startswith("OUTCOMEUNKNOWN")
+
+    assert await worker.next() == ["q", "a"]
