@@ -135,6 +135,8 @@ class TransactionMap:
         what = f"{id_} in shard {shard} (result {answer})"
         other = self.excluded(checks, writes, id_)
         if answer.code is Code.TAKEN:
+            if not writes and any(place[:2] == (id_, shard) for place in self.parts):
+                return  # A keepalive conflicts with its own transaction's part.
             if other is None and sum(at == shard for _, at, _ in self.parts) < PARTS_MAX:
                 self._broke("X4", f"{what} hit a lock conflict, but none of its keys is locked")
             return

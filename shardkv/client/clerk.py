@@ -193,7 +193,8 @@ class Clerk:
             cluster: The cluster ID, which is included in session tokens.
             nodes: Returns the known node addresses (see `Operations`).
             questions: Creates a transport for the long polls of watches, because a connection
-                allows only a limited number of concurrent calls. If None, they share `transport`.
+                allows only a limited number of concurrent calls, and for the keepalives of slow
+                transactions. If None, they share `transport`.
             clock: Returns seconds that include time in suspend. If None, the loop's clock is used.
             tracer: Records a span for each operation, or None to disable tracing.
         """
@@ -208,6 +209,7 @@ class Clerk:
             nodes=nodes,
             tracer=tracer,
         )
+        self._operations.shared.new_transport = questions
         self._lists = Lists(self._operations.network, routing, timeout)
         self._cluster = cluster
         self._routing = routing

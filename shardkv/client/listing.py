@@ -34,6 +34,7 @@ from raft.types import GroupId
 from shardctrler.types import ShardId, View
 from shardkv.access.rules import from_rpc_refusal as denial_of
 from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
+from shardkv.client.engine.attempt_timeout import AttemptTimeout
 from shardkv.client.engine.group_calls import Network, Route
 from shardkv.client.engine.read_session import ReadSession, seal, unseal
 from shardkv.client.engine.redirects import RetryAction
@@ -71,6 +72,7 @@ HELD_BYTES_MAX: Final = 4 * MIB
 FRAME_BYTES_MIN: Final = 16 * KIB
 """Minimum page size to request, however many groups there are."""
 CALL_SECONDS: Final = 2.0
+"""The initial timeout of one page request."""
 _WHOLE_PREFIX: Final = Bounds()
 _TOO_OLD: Final = "runs a version that does not support ranges or counts; upgrade it"
 
@@ -118,6 +120,7 @@ class PageFetcher:
         self._spreads = way.reading.consistency is not Consistency.LINEARIZABLE
         self._route = Route(network, asks_leaders=not self._spreads)
         self._room = PAGE_BYTES_MAX  # Page size in bytes, halved after a timeout.
+        self._timeouts: dict[GroupId, AttemptTimeout] = {}
         self._silent: dict[GroupId, int] = {}  # Consecutive unresponsive members per group.
         self._age_ms: int | None = None  # Age of the freshest replica that was too stale.
 
@@ -225,11 +228,14 @@ class PageFetcher:
         to = self._route.member(gid, members)
         bytes_max = min(self._room, max(FRAME_BYTES_MIN, HELD_BYTES_MAX // groups))
         frame = self._frame(view, gid, cursors, rows_max, bytes_max)
-        left = until - self._loop.time()  # Half of this is reserved for another member.
+        timeout = self._timeouts.setdefault(gid, AttemptTimeout(CALL_SECONDS))
+        begun = self._loop.time()
+        # Half of the time is reserved for another member, unless the link may be slow.
+        left = (until - begun) / (1 if timeout.seconds > CALL_SECONDS else 2)
         method, request = self._encode(frame)
         try:
             body = await self._network.transport.call(
-                to, method, request, timeout=min(CALL_SECONDS, left / 2)
+                to, method, request, timeout=min(timeout.seconds, left)
             )
             reply = self._decode(method, body, len(cursors))
         except (RpcError, BadFrame) as error:
@@ -242,12 +248,14 @@ class PageFetcher:
                 if error.code == "UNIMPLEMENTED" and method != LIST:
                     return self._unsupported(gid, to, members)
             else:
+                timeout.failed(self._loop.time() - begun)
                 self._room = max(FRAME_BYTES_MIN, bytes_max // 2)
                 silent = self._silent[gid] = self._silent.get(gid, 0) + 1
                 if silent % len(members) == 0:
                     self._route.group_unresponsive(view, gid, cursors)
             return self._member_failed(gid, to, str(error) or "request timed out", members)
         self._silent.pop(gid, None)
+        timeout.answered(self._loop.time() - begun)
         self._room = min(2 * self._room, PAGE_BYTES_MAX)
         if not self._is_usable(reply, len(cursors)):
             return self._member_failed(gid, to, f"cannot serve group {gid} at the moment", members)

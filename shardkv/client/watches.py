@@ -40,6 +40,7 @@ from shardkv.access.rules import from_rpc_refusal
 from shardkv.client.blocking import LoopCaller
 from shardkv.client.change_feed import ChangeFeedPoller, FeedResponse
 from shardkv.client.engine.arguments import invalid_timeout_error, key_of, octets, seconds_of
+from shardkv.client.engine.attempt_timeout import TRANSFER_SECONDS_MAX, AttemptTimeout
 from shardkv.client.engine.group_calls import Network, Route
 from shardkv.client.engine.leader_monitor import LeaderMoved
 from shardkv.client.engine.redirects import RetryAction
@@ -64,7 +65,7 @@ from shardkv.util.backoff import Backoff
 WAIT_SECONDS: Final = 15.0
 """How long a leader holds a long poll when there are no changes."""
 CALL_SECONDS: Final = 2.0
-"""Time allowed for a response in addition to the long poll's wait."""
+"""The time initially allowed for a response in addition to the long poll's wait."""
 AGAIN_SECONDS: Final = 0.5
 """Maximum jitter before listing again.
 
@@ -75,7 +76,8 @@ HELD_CHANGES_MAX: Final = 10_000
 """Limits on buffered events, at which a watch stops polling."""
 READS_MAX: Final = 64
 """Maximum number of values that a watch reads concurrently."""
-PAGE_SECONDS: Final = 10.0
+PAGE_SECONDS: Final = 3 * TRANSFER_SECONDS_MAX
+"""The timeout of a listing's page, within which its attempts adapt to a slow link."""
 
 
 class WatchTarget(NamedTuple):
@@ -110,6 +112,7 @@ class Feed:
         self._loop = asyncio.get_running_loop()
         self._following: WatchState | None = None  # None until the number of shards is known.
         self._route = Route(means.network, asks_leaders=True)
+        self._timeouts: dict[GroupId, AttemptTimeout] = {}
         self._backoffs: dict[GroupId, Backoff] = {}
         self._idle: dict[ShardId, None] = {}  # Shards that no task is working on.
         self._listing = False
@@ -463,15 +466,18 @@ class Feed:
         question = ChangeFeedRequest(
             gid, self._route.number, int(seconds * 1000), key, whole, places
         )
-        timeout = seconds + CALL_SECONDS
+        allowed = self._timeouts.setdefault(gid, AttemptTimeout(CALL_SECONDS))
+        begun = self._loop.time()
         try:
             if stage is Stage.FOLLOW:
                 take = partial(self._takes, following, gid, to, shards)
+                timeout = seconds + allowed.seconds
                 heard = await self._questions.follow(to, question, timeout, take, members)
                 if heard is None:
                     return None
             else:
-                heard = await self._questions.ask(to, question, timeout, members)
+                heard = await self._questions.ask(to, question, allowed.seconds, members)
+                allowed.answered(self._loop.time() - begun)
             reply = heard.reply
             if reply.status is Status.ANSWERED and not _names(reply, shards):
                 raise BadFrame("the response covers different shards than the request")
@@ -489,6 +495,8 @@ class Feed:
                 raise denied from None
             if isinstance(error, Refused) and error.code == "INVALID_ARGUMENT":
                 raise InvalidArgument(error.message) from None
+            if stage is not Stage.FOLLOW:  # A long poll leaves enough time for a large response.
+                allowed.failed(self._loop.time() - begun)
             self._route.failure = with_address(to, str(error) or "request timed out")
             if isinstance(error, Refused) and error.code == "UNIMPLEMENTED":
                 self._route.failure = f"{to} runs a version that does not support watches"

@@ -1,10 +1,11 @@
 """Resolution of two-phase commit transactions that their client has abandoned.
 
 A participant keeps its keys locked until it learns the transaction's outcome, which the client
-normally sends within milliseconds. If a prepared part still exists after 2 seconds, the
-participant's leader sends `Settle` to the home shard (coordinator), which aborts the transaction if
-it is still undecided. The leader then finishes the part accordingly. A large
-transaction takes longer to prepare, so its pieces get 6 seconds.
+normally sends within milliseconds. If a prepared part still exists 2 seconds after the group last
+received a `Prepare` of its transaction, the participant's leader sends `Settle` to the home shard
+(coordinator), which aborts the transaction if it is still undecided. The leader then finishes the
+part accordingly. The pieces of a large transaction get 6 seconds. A client that is still sending
+data restarts these periods with keepalives (`client/txn/keepalive.py`).
 
 The home shard keeps a commit record until all participants have finished. If a record still exists
 after 5 seconds, the home shard's leader finishes every participant and deletes the record.
@@ -69,6 +70,9 @@ class TransactionResolver:
         self._loop = asyncio.get_running_loop()
         self._under_way: dict[_Left, asyncio.Task[None]] = {}
         self._finishing_pieces = asyncio.Semaphore(PIECES_AT_ONCE)
+        self._active: dict[TransactionId, bool] = {}
+        """The prepared transactions, and whether each has sent a `Prepare` since the last scan."""
+        server.proposal_filter.on_prepare = self._note_prepare
         self._begun: dict[_Left, float] = {}  # time of each item's last attempt
         self.unresponsive: dict[_Left, str] = {}
         """The last error for each part whose home shard is unresponsive. Its keys remain locked."""
@@ -105,6 +109,10 @@ class TransactionResolver:
         more = f" and {len(keys) - SHOWN_MAX} other keys" if len(keys) > SHOWN_MAX else ""
         return (", ".join([quoted(key) for key in keys[:SHOWN_MAX]]) or "keys") + more
 
+    def _note_prepare(self, id_: TransactionId) -> None:
+        if id_ in self._active:
+            self._active[id_] = True
+
     def _leave(self) -> None:
         """Cancel the resolutions in flight, which the next leader takes over."""
         for task in self._under_way.values():
@@ -123,10 +131,12 @@ class TransactionResolver:
             await asyncio.sleep(LOOK_SECONDS)
             now = self._loop.time()
             before, since = since, {}
+            active, self._active = self._active, {}
             due: list[tuple[_Left, Callable[[], Work]]] = []
             for shard, id_, floor in list(machine.parts()):
                 left = (shard, id_)
-                since[left] = before.get(left, now)
+                self._active[id_] = False
+                since[left] = now if active.get(id_) else before.get(left, now)
                 seconds = PIECE_SECONDS if machine.is_large(shard, id_) else PART_SECONDS
                 if now - since[left] >= seconds:
                     due.append((left, partial(self._settle, shard, id_, floor)))

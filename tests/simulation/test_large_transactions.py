@@ -9,7 +9,13 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import Unhandled, run
 from raft.ports import Rows
 from shardkv.client.txn import large, transaction
-from shardkv.errors import CheckFailed, TransactionCount, TransactionTooLong, VersionMismatch
+from shardkv.errors import (
+    CheckFailed,
+    TransactionCount,
+    TransactionTooLong,
+    Unavailable,
+    VersionMismatch,
+)
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.commands import Finish
 from shardkv.protocol.transaction_codec import LARGE_FORMAT
@@ -185,23 +191,19 @@ def test_a_transaction_above_a_limit_is_rejected_before_it_is_sent() -> None:
 
 
 @pytest.mark.slow
-def test_an_older_node_causes_a_quick_error_that_says_to_upgrade() -> None:
+def test_a_transaction_waits_for_the_feature_level_until_its_timeout() -> None:
     async def main() -> None:
         cluster = SimCluster(Chance("older"), nodes=3, groups=1, nshards=2)
         await cluster.start()
         upgrade = run_as_older(cluster.nodes["n2"], LARGE_FORMAT - 1)
         clerk, _ = await cluster.join_all()
         puts = [Put(f"k{number}", "v") for number in range(513)]
-        loop = asyncio.get_running_loop()
         await clerk.txn([], puts[1:])
 
-        begun = loop.time()
-        with pytest.raises(TransactionCount, match=r"1 to 512 .* until every node is upgraded"):
-            await clerk.txn([], puts, timeout=60.0)
-        assert loop.time() - begun < 1.5
+        with pytest.raises(Unavailable, match=r"until every node is upgraded .*n2 runs an older"):
+            await clerk.txn([], puts, timeout=3.0)
         assert await clerk.get("k0") is None
-        upgrade()
-        await asyncio.sleep(3.0)
+        asyncio.get_running_loop().call_later(3.0, upgrade)
         await clerk.txn([], puts)
         assert await clerk.get("k0") == b"v"
 

@@ -297,8 +297,7 @@ def test_a_node_of_the_version_before_holds_back_only_transactions_over_groups()
         assert (await clerk.txn([], [Add(key) for key in ours])).numbers == (1,) * len(ours)
         assert all(machine.level < 3 for gid in (ONE, TWO) for machine in cluster.machines(gid))
 
-        upgrade()
-        await asyncio.sleep(2.0)  # the client has taken note of the refusal for so long
+        asyncio.get_running_loop().call_later(3.0, upgrade)  # The batch waits for the new level.
         await clerk.batch([Put(key, b"5") for key in keys])
         assert (await clerk.txn([], [Add(key) for key in keys])).numbers == (6,) * len(keys)
 

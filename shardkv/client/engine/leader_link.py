@@ -14,6 +14,10 @@ from labrpc.transport import Address, Transport
 from raft.host.tracing import TRACES_MAX
 from raft.types import GroupId
 from shardkv.access.rules import from_rpc_refusal
+from shardkv.client.engine.attempt_timeout import (
+    SLOW_LINK_BYTES,
+    TRANSFER_SECONDS_MAX,
+)
 from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, Router
 from shardkv.client.engine.operation import Pending
 from shardkv.errors import OF_A_TRANSACTION, OF_AN_OPERATION, InvalidArgument
@@ -42,11 +46,12 @@ This avoids sending a group that is merely slow the same work repeatedly.
 READ_SECONDS_MAX: Final = 4.0
 """The timeout limit for a frame with reads, whose response may contain large values.
 
-It is no higher because a client that waits for a lost response does not notice that the group has
-recovered.
+It applies while the whole group is silent, because a client that waits for a lost response does not
+notice that the group has recovered. If other members respond, the link may just be slow, and the
+timeout keeps growing.
 """
-SLOW_LINK_BYTES: Final = 64 * KIB
-"""The timeout limit grows by 1 second for this many bytes of a frame, to allow for slow links."""
+LARGE_FRAME_BYTES: Final = 64 * KIB
+"""The size from which a frame's latency is taken as a measure of the link's throughput."""
 TRACE_BYTES: Final = 64
 """Size of a traceparent and its index in a frame, rounded up."""
 PAYLOAD_BYTES_MAX: Final = FRAME_BYTES_MAX - FRAME_HEAD_BYTES - TRACES_MAX * TRACE_BYTES
@@ -124,6 +129,8 @@ class LeaderLink(Link[Pending]):
         self._rng = rng
         self._quick_retries = 0  # Counted since the leader last responded.
         self._attempt_timeout = CALL_SECONDS
+        self._seconds_per_byte = 0.0  # Measured with the last large frame.
+        self._responded = False  # Whether any member has responded since the last timeout.
         self._fit = FRAME_OPERATIONS  # Operations per frame whose values fit in one reply.
         self._frames = 0
         self._gathered = 0  # The queue's length when `_is_gathering` last saw it grow.
@@ -253,9 +260,13 @@ class LeaderLink(Link[Pending]):
 
     def reply_timeout(self, batch: Sequence[Pending], frame_bytes: int) -> float:
         """Return how many seconds to wait for the reply to a frame."""
-        if self._attempt_timeout <= CALL_SECONDS:
-            return self._attempt_timeout
-        return min(self._attempt_timeout, self._attempt_timeout_max(batch, frame_bytes))
+        seconds = max(self._attempt_timeout, 2 * frame_bytes * self._seconds_per_byte)
+        for pending in batch:
+            if pending.attempt_timeout > seconds:
+                seconds = pending.attempt_timeout
+        if seconds <= CALL_SECONDS:
+            return seconds
+        return min(seconds, self._slow_link_timeout(batch, frame_bytes))
 
     def decode(self, batch: Sequence[Pending], body: bytes) -> Reply:
         """Decode the reply to a batch, or raise `BadFrame`."""
@@ -274,7 +285,9 @@ class LeaderLink(Link[Pending]):
         """Act on the outcome of a frame, whether this link or a calling thread sent it."""
         to, outcome = attempt.to, attempt.outcome
         if isinstance(outcome, Reply):
-            self._heard = True
+            self._heard = self._responded = True
+            if attempt.frame_bytes >= LARGE_FRAME_BYTES:
+                self._seconds_per_byte = attempt.seconds / attempt.frame_bytes
             self._on_reply(to, batch, outcome, attempt.seconds)
         elif isinstance(outcome, Refused):
             self._heard = True
@@ -282,7 +295,7 @@ class LeaderLink(Link[Pending]):
         else:
             self.failure = with_address(to, outcome)
             if not isinstance(outcome, Unreachable):
-                self._on_silence(batch, attempt.frame_bytes)
+                self._on_silence(batch, attempt.frame_bytes, attempt.seconds)
                 if attempt.seconds > CALL_SECONDS / 2:  # A slow node, not a dead process.
                     self._quick_retries = QUICK_RETRIES
             self._again(batch)
@@ -293,10 +306,18 @@ class LeaderLink(Link[Pending]):
         self.conclude([pending], attempt)
         self._kick()
 
-    def _on_silence(self, batch: Sequence[Pending], frame_bytes: int) -> None:
+    def _on_silence(self, batch: Sequence[Pending], frame_bytes: int, elapsed: float) -> None:
         """Handle a frame that may have been delivered and got no usable reply."""
+        # Operations remember their own timeout, because any quick reply resets that of the link.
+        if self._responded or len(self._members) == 1:
+            limit = self._slow_link_timeout(batch, frame_bytes)
+        else:
+            limit = self._attempt_timeout_max(batch, frame_bytes)
+        self._responded = False
         for pending in batch:
             pending.doubtful = True
+            if elapsed > CALL_SECONDS / 2:
+                pending.attempt_timeout = max(pending.attempt_timeout, min(2 * elapsed, limit))
         # Not the first consecutive timeout.
         if self._reads(batch) and self._attempt_timeout > CALL_SECONDS:
             self._fit = max(1, len(batch) // 2)
@@ -308,6 +329,11 @@ class LeaderLink(Link[Pending]):
     def _attempt_timeout_max(self, batch: Sequence[Pending], frame_bytes: int) -> float:
         seconds = READ_SECONDS_MAX if self._reads(batch) else CALL_SECONDS_MAX
         return seconds + frame_bytes / SLOW_LINK_BYTES
+
+    def _slow_link_timeout(self, batch: Sequence[Pending], frame_bytes: int) -> float:
+        """Return the time that a frame and its reply may take on the slowest supported link."""
+        seconds = self._attempt_timeout_max(batch, frame_bytes)
+        return seconds + TRANSFER_SECONDS_MAX if self._reads(batch) else seconds
 
     def _reads(self, batch: Sequence[Pending]) -> bool:
         """Return whether the batch contains reads, whose response may be large."""

@@ -34,6 +34,7 @@ class Pending:
     """An operation whose outcome is not certain yet. It has a future, but no task of its own."""
 
     __slots__ = (
+        "attempt_timeout",
         "doubtful",
         "future",
         "gathers",
@@ -81,6 +82,7 @@ class Pending:
         self.in_flight = False  # Whether one of those frames is in flight.
         # Whether an attempt may have reached a log without the client learning its outcome.
         self.doubtful = False
+        self.attempt_timeout = 0.0  # The least timeout of its next frame. Grows on a slow link.
         self.no_room_since = 0.0  # When a full disk first rejected it, or 0.
         self.locks_met = 0  # How often it found its key locked by a transaction.
         self.tick = 0  # The `Deadlines` tick at which it times out.

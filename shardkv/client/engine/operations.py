@@ -176,14 +176,17 @@ class Operations:
         self._closed = False
         self._ending: list[asyncio.Task[None]] = []  # Tasks that are still running after `stop`.
 
-    def sibling_engine(self, kind: type[Kind]) -> Kind:
+    def sibling_engine(self, kind: type[Kind], transport: Transport | None = None) -> Kind:
         """Create another engine for this client. Close it before this one.
 
         It shares the `SharedState` but has its own links and sessions, so neither engine blocks the
         other.
+
+        Args:
+            transport: The new engine's transport. Defaults to that of this engine.
         """
         return kind(
-            self._transport,
+            self._transport if transport is None else transport,
             self._known.controller,
             rng=self._rng,
             timeout=self._timeout,

@@ -17,6 +17,7 @@ from labrpc.errors import Refused, Unknown, Unreachable, with_address
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardkv.access.rules import from_rpc_refusal
+from shardkv.client.engine.attempt_timeout import AttemptTimeout, next_timeout
 from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, Router
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
@@ -40,7 +41,7 @@ from shardkv.protocol.reads import (
 from shardkv.types import Answer, Code
 
 CALL_SECONDS: Final = 2.0
-"""The timeout of a frame, which is longer than a replica waits for its leader."""
+"""The initial timeout of a frame, which is longer than a replica waits for its leader."""
 PASSED_OVER_SECONDS: Final = 2.0
 """How long a failed member is used only as a last resort."""
 _ROUNDS_MAX: Final = 2
@@ -86,6 +87,7 @@ class ReplicaLink(Link[ReadPending]):
         super().__init__(gid, transport, rng, router)
         self._turn = rng.randrange(1 << 16)  # Spread clients over the members.
         self._frames: dict[Address, int] = {}
+        self._timeout = AttemptTimeout(CALL_SECONDS)
         self._passed_over: dict[Address, float] = {}  # Until when each member is skipped.
 
     def put(self, pending: ReadPending) -> None:
@@ -183,8 +185,11 @@ class ReplicaLink(Link[ReadPending]):
         frame = ReadFrame(
             self.gid, self.config_number, reading.is_stale, reading.age_ms_max, tuple(questions)
         )
+        # Reads remember their own timeout, because any quick reply resets that of the link.
+        timeout = max(self._timeout.seconds, *[pending.attempt_timeout for pending in batch])
+        begun = self._loop.time()
         try:
-            body = await self._transport.call(to, READ, encode_read(frame), timeout=CALL_SECONDS)
+            body = await self._transport.call(to, READ, encode_read(frame), timeout=timeout)
             reply = decode_read_reply(body)
             if reply.status is Status.ANSWERED and len(reply.results) != len(batch):
                 raise BadFrame(f"{len(reply.results)} results for {len(batch)} operations")
@@ -200,8 +205,12 @@ class ReplicaLink(Link[ReadPending]):
             # For example, an older node without this method.
             self._retry_elsewhere(to, batch, str(refusal))
         except (Unreachable, Unknown, BadFrame) as error:
+            timeout = next_timeout(timeout, self._loop.time() - begun, CALL_SECONDS)
+            for pending in batch:
+                pending.attempt_timeout = timeout
             self._retry_elsewhere(to, batch, str(error) or "request timed out")
         else:
+            self._timeout.answered(self._loop.time() - begun)
             self._on_reply(to, batch, reply)
 
     def _on_reply(self, to: Address, batch: list[ReadPending], reply: ReadReply) -> None:

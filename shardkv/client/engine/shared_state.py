@@ -6,9 +6,11 @@ node that needs upgrading. State that describes the client as a whole exists onl
 here.
 """
 
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final, Protocol
 
+from labrpc.transport import Transport
 from shardkv.client.engine.cluster_view import ClusterView
 from shardkv.client.engine.operation import Pending
 from shardkv.errors import Overloaded
@@ -53,5 +55,7 @@ class SharedState:
         self.view = view
         self.budget = Budget()
         self.tracer = tracer
+        self.new_transport: Callable[[], Transport] | None = None
+        """Creates a transport with its own connections, or is None if the client cannot."""
         self.contexts: dict[Pending, str] = {}
         """The W3C `traceparent` of each operation that has a span, or "" if it is not sampled."""

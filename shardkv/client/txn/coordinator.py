@@ -23,7 +23,8 @@ These invariants hold despite lost or delayed messages and crashes:
 - **W5.** The home shard discards a transaction's outcome only after the last participant has
   finished.
 
-If the client dies, the group leaders complete the protocol (`server/abandoned_transactions.py`).
+If the client dies, the group leaders complete the protocol (`server/abandoned_transactions.py`). A
+client that is only slow prevents that with keepalives (`keepalive.py`).
 """
 
 from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
@@ -32,6 +33,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId
+from shardkv.client.engine.attempt_timeout import SLOW_LINK_BYTES
 from shardkv.client.txn.transaction import ShardPart, Tally, Write, refusal
 from shardkv.errors import (
     NotAllowed,
@@ -41,12 +43,18 @@ from shardkv.errors import (
     Unavailable,
     error_of,
 )
+from shardkv.limits import KIB
 from shardkv.protocol.commands import Check, CheckKind, Part, TransactionId
 from shardkv.transactions import Done
 from shardkv.types import Answer, Code
 
 PREPARE_SECONDS: Final = 1.0
-"""The prepare timeout, which limits how long locked keys wait for an unresponsive group."""
+"""The prepare timeout, which limits how long locked keys wait for an unresponsive group.
+
+The time to transfer the data is added to it (`transfer_seconds`).
+"""
+SMALL_BYTES: Final = 16 * KIB
+"""Up to this size, data needs neither extra time nor keepalives."""
 LINGER_SECONDS: Final = 60.0
 """How long a `Commit` is retried after its caller has timed out. Then the leaders resolve it."""
 FINISH_SECONDS: Final = 10.0
@@ -123,6 +131,18 @@ class PrepareAll(NamedTuple):
     are_pieces: bool = False
 
 
+class KeepAlive(NamedTuple):
+    """Keep the leaders from aborting these parts for `seconds`, or until the ID is released.
+
+    This replaces any earlier such step. The result is None, immediately.
+    """
+
+    number: AllocatedId
+    parts: tuple[Part, ...]
+    seconds: float
+    are_pieces: bool
+
+
 class Decide(NamedTuple):
     """Send the `Commit`, and retry it with identical content.
 
@@ -196,6 +216,7 @@ Step: TypeAlias = (
     | ProbeHome
     | AllocateId
     | PrepareAll
+    | KeepAlive
     | Decide
     | QueryOutcome
     | Release
@@ -208,6 +229,11 @@ Step: TypeAlias = (
 )
 
 
+def transfer_seconds(size: int) -> float:
+    """Return the time allowed for sending `size` bytes over a slow link, including retries."""
+    return 2 * size / SLOW_LINK_BYTES if size > SMALL_BYTES else 0.0
+
+
 class Coordinator:
     """Drives one transaction from its first attempt to completion.
 
@@ -217,6 +243,7 @@ class Coordinator:
         clock: Returns the loop time in seconds.
         deadline: The caller's deadline. It is moved forward if the caller cancels.
         rng: The RNG for backoff jitter.
+        size: The number of bytes that one step may have to transfer while keys are locked.
     """
 
     def __init__(
@@ -227,6 +254,7 @@ class Coordinator:
         clock: Callable[[], float],
         deadline: float,
         rng: Random,
+        size: int = 0,
     ) -> None:
         self.deadline = deadline
         self._shares = tuple(shares)
@@ -238,6 +266,8 @@ class Coordinator:
         self._in_pieces = False  # Whether it may contain no part at all (`large.py`).
         self._attempts = 0
         self._failure = "no node responded"
+        self._transfer_seconds = transfer_seconds(size)
+        self._unsupported: ShardKVError | None = None  # Set while the feature level is too low.
 
     @property
     def wanted(self) -> tuple[bytes, ...]:
@@ -265,7 +295,8 @@ class Coordinator:
             if self._clock() < self.deadline:
                 yield Pause(self._pause())
             if self._clock() >= self.deadline:
-                yield ReportResult(Unavailable(f"{self._failure}: nothing was done"))
+                timed_out = Unavailable(f"{self._failure}: nothing was done")
+                yield ReportResult(self._unsupported or timed_out)
                 return
 
     def _pause(self) -> float:
@@ -287,8 +318,10 @@ class Coordinator:
         why = yield ProbeHome(self._home)  # W4
         if isinstance(why, ShardKVError):
             return self._refused(here, why)
-        if why:
-            return self._too_early(why, groups)
+        if why:  # The feature level may be about to rise, so retry until the deadline.
+            self._failure, self._unsupported = why, self._too_early(why, groups)
+            return None
+        self._unsupported = None
         number = yield AllocateId(self._home)
         if isinstance(number, ShardKVError):
             return self._refused(here, number)
@@ -297,6 +330,8 @@ class Coordinator:
         if away:
             is_ready, error = yield from self._prepare(number, away, tally)
         if is_ready and self._clock() < self.deadline:
+            if away and self._transfer_seconds:
+                yield self._keep_alive(number, away, PREPARE_SECONDS + self._transfer_seconds)
             found = yield from self._look(here)
             if not isinstance(found, ShardKVError):
                 return (yield from self._decide(number, found, away, tally))
@@ -315,9 +350,17 @@ class Coordinator:
         self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
     ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
         """Prepare the participants in other groups. The result is as for `_check_prepared`."""
-        seconds = min(PREPARE_SECONDS, self._left)
+        seconds = min(PREPARE_SECONDS + self._transfer_seconds, self._left)
+        if self._transfer_seconds:
+            yield self._keep_alive(number, away, seconds)
         replies = yield PrepareAll(number, tuple([share.part for share in away]), seconds)
         return self._check_prepared(away, replies, tally)
+
+    def _keep_alive(
+        self, number: AllocatedId, shares: Sequence[ShardPart], seconds: float
+    ) -> KeepAlive:
+        parts = tuple([share.part for share in shares])
+        return KeepAlive(number, parts, min(seconds, self._left), self._in_pieces)
 
     def _look(
         self, here: Sequence[ShardPart]
@@ -334,7 +377,10 @@ class Coordinator:
         return not self._alone and groups[shard] == groups[self._home] != NO_GROUP
 
     def _too_early(self, why: str, groups: Mapping[ShardId, GroupId]) -> ShardKVError | None:
-        """Return the error for keys that span groups while two-phase commit is unsupported."""
+        """Return the error to report if two-phase commit is still unsupported at the deadline.
+
+        None stands for `Unavailable`.
+        """
         first, *others = sorted(self._shares, key=_given)
         for share in others:
             here, there = groups[first.part.shard], groups[share.part.shard]
@@ -347,8 +393,7 @@ class Coordinator:
                     f"shards belong to groups {here} and {there} (cross-group transactions are "
                     f"not available yet: {why})",
                 )
-        self._failure = why  # The shards are now in one group, which the next attempt will find.
-        return None
+        return None  # The shards are now in one group, which the next attempt will find.
 
     def _check_prepared(
         self, away: Sequence[ShardPart], replies: Sequence[Reply], tally: Tally

@@ -28,12 +28,18 @@ from shardkv.client.txn.coordinator import (
     FinishAll,
     Forgettable,
     Step,
+    transfer_seconds,
 )
 from shardkv.client.txn.snapshots import WaitingCoordinator
 from shardkv.client.txn.transaction import ShardPart, Tally, TransactionPending, Write
 from shardkv.client.txn.transactions import Transactions
 from shardkv.errors import ShardKVError, TransactionCount, TransactionTooLong, Unavailable
-from shardkv.limits import MIB, TRANSACTION_BYTES_MAX, TRANSACTION_OPERATIONS_MAX
+from shardkv.limits import (
+    LARGE_TRANSACTION_BYTES_MAX,
+    MIB,
+    TRANSACTION_BYTES_MAX,
+    TRANSACTION_OPERATIONS_MAX,
+)
 from shardkv.protocol.commands import BatchWrite, Check, Part, TransactionId
 from shardkv.protocol.kv import KV_6
 from shardkv.transactions import Done
@@ -44,7 +50,10 @@ WAVE_OPERATIONS: Final = 2048
 WAVE_BYTES: Final = 1 * MIB
 """Limits on the checks and writes of one wave. A wave always has at least one piece."""
 WAVE_SECONDS: Final = 3.0
-"""The prepare timeout of one wave. It is generous, because a timeout discards all waves."""
+"""The prepare timeout of one wave, in addition to the time to transfer it.
+
+It is generous, because a timeout discards all waves.
+"""
 _ONE_KEY: Final = "for one key"
 
 
@@ -131,13 +140,15 @@ class LargeCoordinator(WaitingCoordinator):
     def __init__(self, pieces: Sequence[ShardPart], writes: Sequence[Write], **more: Any) -> None:
         super().__init__(pieces, writes, **more)
         self._in_pieces = True
-        self._prepare_seconds = WAVE_SECONDS
         self._weights = [_weight(piece.part) for piece in pieces]
 
     def _prepare(
         self, number: AllocatedId, away: Sequence[ShardPart], tally: Tally
     ) -> "Generator[Step, Any, tuple[bool, ShardKVError | None]]":
         for start, end in _runs(self._weights, WAVE_OPERATIONS, WAVE_BYTES):  # W8
+            size = sum([length for _, length in self._weights[start:end]])
+            self._prepare_seconds = WAVE_SECONDS + transfer_seconds(size)
+            yield self._keep_alive(number, away[:end], self._prepare_seconds)
             is_ready, error = yield from self._prepare_waiting(number, away[start:end], tally)
             if not is_ready:  # W7
                 return False, error
@@ -159,13 +170,11 @@ class LargeCoordinator(WaitingCoordinator):
             yield Forgettable(transaction)
 
     def _too_early(self, why: str, groups: Mapping[ShardId, GroupId]) -> ShardKVError | None:
-        """Return the error that this transaction got before feature level 6, and the remedy."""
-        count = sum([weight[0] for weight in self._weights])
-        length = sum([weight[1] for weight in self._weights])
-        scope = f"until every node is upgraded ({why})"
-        if count > TRANSACTION_OPERATIONS_MAX:
-            return TransactionCount(count, scope=scope)
-        return TransactionTooLong(length, scope=scope)
+        return Unavailable(
+            f"a transaction above {TRANSACTION_OPERATIONS_MAX} checks and writes or "
+            f"{TRANSACTION_BYTES_MAX} bytes must wait until every node is upgraded ({why}): "
+            "nothing was done"
+        )
 
 
 class LockedRead(LargeCoordinator):
@@ -178,7 +187,7 @@ class LockedRead(LargeCoordinator):
     def __init__(
         self, pieces: Sequence[ShardPart], read: Callable[[], Awaitable[object]], **more: Any
     ) -> None:
-        super().__init__(pieces, (), **more)
+        super().__init__(pieces, (), size=LARGE_TRANSACTION_BYTES_MAX, **more)
         self._read = read
 
     def _look(

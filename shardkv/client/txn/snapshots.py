@@ -28,7 +28,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from labrpc.errors import RpcError
+from labrpc.errors import RpcError, Unknown
 from labrpc.transport import Address
 from shardctrler.types import NO_GROUP, ShardId
 from shardkv.client.engine.group_calls import Network
@@ -139,7 +139,7 @@ def _expect_no_file(keys: Sequence[bytes], rows: Sequence[Row]) -> None:
 class IncompleteReason(Enum):
     """The reason why a single frame did not return all rows."""
 
-    APART = auto()  # It never will: the keys span groups, or their values are too large.
+    APART = auto()  # The keys span groups, or their values are too large for a frame or a link.
     LATER = auto()  # A transient failure.
 
 
@@ -169,6 +169,10 @@ async def read_together(
             left = until - loop.time()
             body = await network.transport.call(to, KV, frame, timeout=min(CALL_SECONDS, left))
             reply = decode_reply(body)
+        except (
+            Unknown
+        ):  # The response may be too large to arrive in time, however often it is sent.
+            return IncompleteReason.APART
         except (RpcError, BadFrame):
             return IncompleteReason.LATER
         if reply.status is Status.NOT_LEADER and reply.leader is not None and reply.leader.address:
@@ -264,7 +268,8 @@ class LockedSnapshot(WaitingCoordinator):
             Check(CheckKind.VERSION, key, None if row.version else 0)
             for key, row in zip(keys, seen, strict=True)
         ]
-        super().__init__(split_by_shard(there, (), routing), **more)
+        size = sum([len(row.value or b"") for row in seen])
+        super().__init__(split_by_shard(there, (), routing), size=size, **more)
         self._keys = keys
         self._read = read
         self.rows: Sequence[Row] = ()

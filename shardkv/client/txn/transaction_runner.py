@@ -30,6 +30,7 @@ from shardkv.client.txn.coordinator import (
     Decide,
     FinishAll,
     Forgettable,
+    KeepAlive,
     Locate,
     Pause,
     PrepareAll,
@@ -40,6 +41,7 @@ from shardkv.client.txn.coordinator import (
     RunInBackground,
     Step,
 )
+from shardkv.client.txn.keepalive import KeepAliveTimer
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.transaction import (
     CommitPending,
@@ -222,7 +224,8 @@ class ControlOperations(Operations):
                 self._finish(pending, result)
         elif result.code is Code.GONE and isinstance(pending, PreparePending):
             # The home shard's session belongs to another user. The next attempt opens a new one.
-            self._sessions[pending.id.home].forget_number(pending.id.session)
+            if pending.id.home in self._sessions:  # The engine for keepalives may have none.
+                self._sessions[pending.id.home].forget_number(pending.id.session)
             self._finish(pending, result)
         elif result.code in _ASK_AGAIN or result.code is Code.SESSION_EXPIRED:
             super()._not_done(gid, pending, result)
@@ -260,12 +263,21 @@ _LATER: Final = object()
 
 
 class TransactionRunner:
-    """Runs all cross-group transactions of one client."""
+    """Runs all cross-group transactions of one client.
+
+    Args:
+        keepalive_engine: Returns the engine that sends keepalives.
+    """
 
     def __init__(
-        self, edge: ControlOperations, loop: asyncio.AbstractEventLoop, budget: Budget
+        self,
+        edge: ControlOperations,
+        keepalive_engine: Callable[[], ControlOperations],
+        loop: asyncio.AbstractEventLoop,
+        budget: Budget,
     ) -> None:
         self.edge = edge
+        self.keepalive_engine = keepalive_engine
         self.loop = loop
         self.turns = KeyQueues()
         self.runs: dict[_Run, None] = {}
@@ -387,6 +399,7 @@ class _Run:
         "_decides",
         "_end",
         "_is_beside",
+        "_keepalive",
         "_marks",
         "_missing",
         "_number",
@@ -417,6 +430,7 @@ class _Run:
         self._missing = 0  # How many of them are unanswered.
         self._number: NumberPending | None = None
         self._commit: CommitPending | None = None
+        self._keepalive: KeepAliveTimer | None = None
         self._decides = False  # Whether the current step waits for the commit.
         self._turn: Sequence[bytes] = ()
         self._end: asyncio.Future[None] | None = None
@@ -506,6 +520,12 @@ class _Run:
             for part in parts
         ]
         return self._ask(prepares, seconds)
+
+    def _keep_alive(self, step: KeepAlive) -> None:
+        if self._keepalive is None:
+            self._keepalive = KeepAliveTimer(self._runner.keepalive_engine, step, self._result)
+        else:
+            self._keepalive.extend(step)
 
     def _ask_home(self, step: QueryOutcome) -> Any:
         number, seconds = step
@@ -652,6 +672,9 @@ class _Run:
 
     def _release(self, _: Release | None = None) -> None:
         edge = self._runner.edge
+        if self._keepalive is not None:
+            self._keepalive.cancel()
+            self._keepalive = None
         if self._commit is not None:
             edge.release(self._commit)
             self._commit = None
@@ -665,6 +688,7 @@ _DO: Final[Mapping[type, Callable[[_Run, Any], Any]]] = {
     ProbeHome: _Run._reach,
     AllocateId: _Run._take,
     PrepareAll: _Run._prepare_all,
+    KeepAlive: _Run._keep_alive,
     Decide: _Run._decide,
     QueryOutcome: _Run._ask_home,
     Release: _Run._release,

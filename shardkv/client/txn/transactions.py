@@ -16,6 +16,7 @@ operations are unaffected, because they have separate links, sessions and backof
 from collections.abc import Sequence
 from functools import partial
 
+from labrpc.transport import Transport
 from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP
@@ -45,6 +46,8 @@ class Transactions(Operations):
     _method = KV_2
     _link_kind: type[TransactionLink] = TransactionLink
     _runner: TransactionRunner | None = None  # Created for the first cross-group transaction.
+    _keepalives: ControlOperations | None = None  # Created for the first keepalive.
+    _keepalive_transport: Transport | None = None
 
     async def transact(self, pending: TransactionPending, timeout: object) -> Done:
         """Run a transaction, and return its result or raise its error."""
@@ -68,6 +71,7 @@ class Transactions(Operations):
             clock=self._loop.time,
             deadline=begun + seconds,
             rng=self._rng,
+            size=pending.size,
         )
         return await self._coordination().transact(coordinator, pending.marks, pending.size)
 
@@ -128,14 +132,29 @@ class Transactions(Operations):
         if self._runner is not None:
             await self._runner.close()
             await self._runner.edge.close()
+        if self._keepalives is not None:
+            await self._keepalives.close()
+        if self._keepalive_transport is not None:
+            await self._keepalive_transport.close()
         await super().close()
 
     def _coordination(self) -> TransactionRunner:
         if self._runner is None:
             control_operations = self.sibling_engine(ControlOperations)
             control_operations.method = max(KV_3, self._method)
-            self._runner = TransactionRunner(control_operations, self._loop, self._budget)
+            self._runner = TransactionRunner(
+                control_operations, self._keepalive_engine, self._loop, self._budget
+            )
         return self._runner
+
+    def _keepalive_engine(self) -> ControlOperations:
+        """Return an engine with its own connections, where no large frame delays a keepalive."""
+        if self._keepalives is None:
+            if self.shared.new_transport is not None:
+                self._keepalive_transport = self.shared.new_transport()
+            self._keepalives = self.sibling_engine(ControlOperations, self._keepalive_transport)
+            self._keepalives.method = self._coordination().edge.method
+        return self._keepalives
 
     def _new_link(self, gid: GroupId) -> LeaderLink:
         link = self._links[gid] = self._link_kind(
