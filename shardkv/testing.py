@@ -17,6 +17,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Final, Self, TypeVar
 
+from labrpc.clock import new_event_loop
 from labrpc.grpc.transport import GrpcTransport
 from shardctrler.client import ControllerClient
 from shardkv import sync
@@ -190,6 +191,7 @@ class LocalCluster:
     def _start(self, node: str) -> None:
         env = {name: value for name, value in environment().items() if not name.startswith(PREFIX)}
         env[variable("ballast_bytes")] = "0"  # A test cluster needs no emergency disk space.
+        env[variable("free_percent_min")] = "0"  # Nor must it depend on how full the disk is.
         command = [sys.executable, "-P", "-m", "shardkv", "node"]
         command += ["--data", self._file.nodes[node].data, "--lifeline", str(self._lifeline)]
         with self._stderr_file(node).open("wb") as stderr:
@@ -223,8 +225,12 @@ class LocalCluster:
                 await controller.close()
                 await transport.close()
 
+        def run_on_new_loop() -> T:
+            with asyncio.Runner(loop_factory=new_event_loop) as runner:
+                return runner.run(run())
+
         with ThreadPoolExecutor(1, "shardkv-local-cluster") as thread:
-            return thread.submit(asyncio.run, run()).result()
+            return thread.submit(run_on_new_loop).result()
 
     async def _bootstrap(
         self, operator: Operator, controller: ControllerClient, deadline: float

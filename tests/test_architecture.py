@@ -69,6 +69,7 @@ NOWHERE: Final = frozenset({"pickle", "marshal", "shelve", "dill"})
 
 EDGE: Final = (
     "raft/disk/*",
+    "labrpc/clock.py",
     "labrpc/grpc/*",
     "shardkv/aio.py",
     "shardkv/sync.py",
@@ -303,7 +304,7 @@ def test_rooms_import_from_the_floors_below() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 105), ("*", 150)]
+    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 107), ("*", 150)]
 )
 def test_a_client_loads_no_server(names: str, modules_max: int) -> None:
     """The usual names are cheap to load. All names add the recipes and TLS, but no server."""

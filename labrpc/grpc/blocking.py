@@ -25,11 +25,11 @@ import weakref
 from contextlib import suppress
 from functools import lru_cache
 from struct import Struct
-from time import monotonic
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from labrpc.clock import monotonic
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import resolver
 from labrpc.grpc import wire_pb2 as wire
@@ -68,7 +68,7 @@ class BlockingConnection:
     Attributes:
         is_reusable: Whether every request so far has received its reply.
         is_retired: Whether the connection must not be borrowed again.
-        used_at: When the latest call finished, by `time.monotonic`.
+        used_at: When the latest call finished, by `labrpc.clock.monotonic`.
     """
 
     def __init__(self, address: str, connected: socket.socket) -> None:

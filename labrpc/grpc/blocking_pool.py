@@ -17,11 +17,11 @@ import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from time import monotonic
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from labrpc.clock import monotonic
 from labrpc.grpc import green_threads
 from labrpc.grpc.blocking import BlockingConnection
 from labrpc.grpc.dialer import END_SECONDS, Stream, StreamLost, StreamOpener

@@ -12,11 +12,13 @@ import selectors
 import socket
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from math import ceil
 from typing import Any, Final
 
+from labrpc.clock import monotonic
+
 _EXCHANGED: Final = ("thread", "threading", "select", "socket")
+_TIMER_SLACK_SECONDS: Final = 0.01
 
 
 def is_monkey_patched() -> bool:
@@ -51,8 +53,12 @@ class OneShotEvent:
 
     def acquire(self, timeout: float = -1) -> bool:
         self._reader.settimeout(None if timeout < 0 else timeout)
-        with suppress(TimeoutError):
+        begun = monotonic()
+        try:
             return bool(self._reader.recv(1))
+        except TimeoutError:
+            if timeout < 0 or monotonic() - begun < timeout - _TIMER_SLACK_SECONDS:
+                raise  # This is the caller's own deadline, not that of the socket.
         return False
 
     def release(self) -> None:
@@ -68,6 +74,9 @@ class SystemLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__(_Poll())
+
+    def time(self) -> float:
+        return monotonic()
 
     async def getaddrinfo(
         self,

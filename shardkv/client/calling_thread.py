@@ -30,9 +30,9 @@ import asyncio
 from datetime import timedelta
 from functools import partial
 from threading import get_ident
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from labrpc.clock import monotonic
 from labrpc.errors import RpcError, Unknown, Unreachable
 from shardkv.client.blocking import LoopCaller
 from shardkv.client.clerk import Clerk, reject_file_head
@@ -76,7 +76,7 @@ _NOT_SENT: Final = object()
 
 
 class _Unfinished(NamedTuple):
-    """The result of an attempt that the engine must continue, until a `time.monotonic` deadline."""
+    """The result of an attempt that the engine must continue, until a `monotonic` deadline."""
 
     link: LeaderLink
     attempt: Attempt

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, Final, Generic, ParamSpec, TypeVar
 from weakref import WeakSet
 
+from labrpc import clock
 from labrpc.grpc import green_threads
 from raft.host.background import cancel_and_wait
 from shardkv.errors import Closed, Forked, InvalidArgument
@@ -214,7 +215,7 @@ class LoopThread(threading.Thread):
             loop = (
                 green_threads.SystemLoop()
                 if green_threads.is_monkey_patched()
-                else asyncio.new_event_loop()
+                else clock.new_event_loop()
             )
         except Exception as error:  # For example, the process is out of file descriptors.
             self._failure = error
@@ -346,8 +347,10 @@ class RunningStore(Generic[Own]):
                 raise Closed()
             try:
                 answer = self._hand_over(work, *arguments, **named)
-            except RuntimeError:  # A signal handler has just closed the loop.
-                raise Closed() from None
+            except RuntimeError:
+                if self.is_closed:  # A signal handler has just closed the store and its loop.
+                    raise Closed() from None
+                raise
         return self._result(answer)
 
     def close(self) -> None:

@@ -20,6 +20,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 import raft.errors
+from labrpc.clock import is_frozen
 from labrpc.inproc import InprocTransport
 from labrpc.transport import Address
 from raft.core.config import RaftConfig
@@ -98,6 +99,11 @@ async def open_store(
     """
     if shards is not None and not (type(shards) is int and 1 <= shards <= SHARDS_MAX):
         raise InvalidArgument(f"shards must be between 1 and {SHARDS_MAX}, not {shards!r:.40}")
+    if is_frozen(asyncio.get_running_loop()):
+        raise InvalidArgument(
+            "cannot open a store because the event loop's clock is frozen, so its timers never "
+            "fire; with freezegun, pass real_asyncio=True or use the blocking shardkv.open"
+        )
     try:
         opening = (
             _in_memory(shards, timeout) if path is None else _locked(Path(path), shards, timeout)

@@ -41,7 +41,8 @@ with shardkv.connect(os.environ["SHARDKV_ENDPOINTS"], tls=tls, timeout=120) as k
 def values(settings: dict[str, Any] | None = None, **more: Any) -> dict[str, Any]:
     """Return values that differ from the defaults only where that saves time."""
     quick = {"shards": 16, "preStopSeconds": 0}
-    return {**quick, "settings": {"ballast_bytes": 0, **(settings or {})}, **more}
+    disk = {"ballast_bytes": 0, "free_percent_min": 0}
+    return {**quick, "settings": {**disk, **(settings or {})}, **more}
 
 
 @pytest.fixture

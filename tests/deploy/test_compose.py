@@ -35,7 +35,7 @@ class Project:
         self._host, self._user = host, user
         self._services = YAML(typ="safe").load(COMPOSE / file)["services"]
         self.config = host.directory / "config.yaml"
-        self.config.write_text("ballast_bytes: 0\n")
+        self.config.write_text("ballast_bytes: 0\nfree_percent_min: 0\n")
         self._namespaces: dict[str, Namespace] = {}
         self._nodes: list[subprocess.Popen[bytes]] = []
         self._routes: dict[socket.socket, tuple[str, int]] = {}
@@ -142,13 +142,15 @@ def test_what_the_readme_example_wrote_is_restored_into_new_volumes(
     host: Host, tmp_path: Path
 ) -> None:
     with closing(Project(host, "compose.3.yaml", host.namespace)) as project:
-        project.config.write_text("ballast_bytes: 0\nkeep_writes: [cart/]\nheal: false\n")
+        project.config.write_text(
+            "ballast_bytes: 0\nfree_percent_min: 0\nkeep_writes: [cart/]\nheal: false\n"
+        )
         project.up()
         assert project.run_readme_example() == b"b'bye'\n"
         project.run("kv-0", "shardkv", "backup", "backup-1")
         project.down()
         backup = (tmp_path / "volumes").rename(tmp_path / "lost") / "kv-0" / "backup-1"
-        project.config.write_text("ballast_bytes: 0\n")
+        project.config.write_text("ballast_bytes: 0\nfree_percent_min: 0\n")
 
         done = run_program("restore", str(backup), "--data", str(tmp_path / "new"), seconds=120)
         assert done.status == 0, done

@@ -43,7 +43,7 @@ Disks = Mapping[str, SmallDisk]
 @contextmanager
 def with_disks(directory: Path) -> Iterator[tuple[Cluster, Disks]]:
     """A cluster each of whose nodes has a disk of its own; unmounted once all have ended."""
-    settings = {"SHARDKV_BALLAST_BYTES": str(BALLAST_BYTES)}
+    settings = {"SHARDKV_BALLAST_BYTES": str(BALLAST_BYTES), "SHARDKV_FREE_PERCENT_MIN": "5"}
     with ExitStack() as mounts, running(directory, settings=settings) as cluster:
         assert cluster.interrupt() == 0
         disks = {}

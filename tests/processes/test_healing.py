@@ -178,7 +178,7 @@ def test_on_a_full_disk_writes_are_refused_until_there_is_room(tmp_path: Path) -
         running(
             tmp_path,
             data=disk.path / "data",
-            settings={"SHARDKV_BALLAST_BYTES": str(64 * MIB)},
+            settings={"SHARDKV_BALLAST_BYTES": str(64 * MIB), "SHARDKV_FREE_PERCENT_MIN": "5"},
         ) as cluster,
     ):
         for node in cluster.nodes.values():

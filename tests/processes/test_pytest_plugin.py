@@ -1,6 +1,7 @@
 """Tests for the pytest plugin and `LocalCluster`, used as an application's tests would use them."""
 
 import asyncio
+import os
 import re
 import subprocess
 import sys
@@ -10,8 +11,10 @@ import pytest
 
 import pytest_shardkv
 import shardkv
+from shardkv.limits import MIB
 from shardkv.testing import LocalCluster
 from tests.support.processes import ROOT, environment, listens, wait_for
+from tests.support.small_disk import small_disk
 
 
 def run_pytest(directory, source, *arguments, **env):
@@ -166,3 +169,12 @@ def test_a_directory_with_other_files_is_left_alone(tmp_path):
     with pytest.raises(shardkv.InvalidArgument, match="not empty"):
         LocalCluster(tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == ["notes.txt"]
+
+
+@pytest.mark.release
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk requires root")
+def test_a_cluster_accepts_writes_on_a_nearly_full_disk(tmp_path):
+    with small_disk(tmp_path, 2048 * MIB) as disk:
+        disk.fill(percent_left=4.0)
+        with LocalCluster(disk.path / "cluster", nodes=1) as cluster:
+            assert cluster.connect().put("key", "value")

@@ -45,6 +45,7 @@ Seen = Mapping[str, NodeStatus | None]
 def environment(**more: str) -> dict[str, str]:
     """Ours, without what would reach into the programs that are tested."""
     kept = {key: value for key, value in os.environ.items() if not key.startswith("SHARDKV_")}
+    kept["SHARDKV_FREE_PERCENT_MIN"] = "0"  # Tests must not depend on how full the disk is.
     return kept | {"PYTHONWARNINGS": "error", "PYTHONUNBUFFERED": "1"} | more
 
 

@@ -109,7 +109,7 @@ def test_the_audit_log_can_decode_every_audited_request() -> None:
 def test_a_starting_node_responds_as_the_table_says(tmp_path: Path) -> None:
     port, directory = free_base_port(1), tmp_path / "n1"
     flags = {"node": "n1", "client": f"127.0.0.1:{port}", "peer": f"127.0.0.1:{port + 1}"}
-    flags |= {"http": f"127.0.0.1:{port + 2}", "ballast_bytes": "65536"}
+    flags |= {"http": f"127.0.0.1:{port + 2}", "ballast_bytes": "65536", "free_percent_min": "0"}
     node_directory.create(directory, cluster=bytes(16), settings=flags)
 
     async def registered() -> set[str]:

@@ -62,7 +62,7 @@ pytestmark = pytest.mark.retryable
 def test_each_method_that_a_node_serves_has_a_rule(tmp_path: Path) -> None:
     port, directory = free_base_port(1), tmp_path / "n1"
     given = {"node": "n1", "client": f"127.0.0.1:{port}", "peer": f"127.0.0.1:{port + 1}"}
-    given |= {"http": f"127.0.0.1:{port + 2}", "ballast_bytes": "65536"}
+    given |= {"http": f"127.0.0.1:{port + 2}", "ballast_bytes": "65536", "free_percent_min": "0"}
     node_directory.create(directory, cluster=bytes(16), settings=given)
 
     async def served() -> set[str]:
