@@ -57,8 +57,9 @@ if TYPE_CHECKING:
         ShardUsage,
         UsageReport,
     )
-    from shardkv.client.views.blocking_view import TransactionView, View
+    from shardkv.client.views.blocking_view import TransactionView, View, ViewWatch
     from shardkv.client.views.codecs import Codec
+    from shardkv.client.views.records import ViewChange, ViewPage
     from shardkv.client.watches import Changes as Watch
     from shardkv.codec_errors import DecodeError, EncodeError
     from shardkv.consistency import Consistency
@@ -139,6 +140,7 @@ __all__ = [
     "Pem",
     # Objects that a blocking client returns. `shardkv.aio` has their asyncio counterparts.
     "View",
+    "ViewWatch",
     "Transaction",
     "TransactionView",
     "Lock",
@@ -174,6 +176,8 @@ __all__ = [
     "TxnResult",
     "ListEntry",
     "ListPage",
+    "ViewPage",
+    "ViewChange",
     "HotKey",
     "HotReport",
     "HotShard",
@@ -259,8 +263,9 @@ _EXPORTS = {
     "shardkv.client.usage_reports": (
         "HotKey HotReport HotShard KeyUsage PrefixUsage ShardUsage UsageReport"
     ),
-    "shardkv.client.views.blocking_view": "TransactionView View",
+    "shardkv.client.views.blocking_view": "TransactionView View ViewWatch",
     "shardkv.client.views.codecs": "Codec",
+    "shardkv.client.views.records": "ViewChange ViewPage",
     "shardkv.client.watches": "Watch=Changes",
     "shardkv.codec_errors": "DecodeError EncodeError",
     "shardkv.consistency": "Consistency",

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from shardkv.client.recipes.locks import Lock as Lock
     from shardkv.client.views.async_view import TransactionView as TransactionView
     from shardkv.client.views.async_view import View as View
+    from shardkv.client.views.async_view import ViewWatch as ViewWatch
     from shardkv.client.watches import Watch as Watch
     from shardkv.settings.tls import TlsFiles
 
@@ -68,6 +69,7 @@ _LAZY: Final = {
     "Lock": ("shardkv.client.recipes.locks", "Lock"),
     "TransactionView": ("shardkv.client.views.async_view", "TransactionView"),
     "View": ("shardkv.client.views.async_view", "View"),
+    "ViewWatch": ("shardkv.client.views.async_view", "ViewWatch"),
     "Watch": ("shardkv.client.watches", "Watch"),
 }
 """Public classes that are imported on first use. This repeats the imports above for run time."""
@@ -291,7 +293,7 @@ async def connected(
             values.address(address)
         except ValueError as error:
             raise InvalidArgument(f"endpoints: {quoted(address)} {error}") from None
-    secured = tls.dialling(time.monotonic) if tls is not None else None
+    secured = tls.dialling(awake_or_asleep) if tls is not None else None
     login = login or credentials.login_from_environment(env.environment())
     if login is not None:
         login.check(addresses, secured)

@@ -30,6 +30,7 @@ _VIEW: Final = (
     *("get", "put", "delete", "remaining", "expire", "persist"),
     *("put_if_absent", "setdefault", "pop", "modify", "within"),
     *("get_many", "put_many", "delete_many", "clear", "keys", "items", "values", "scan"),
+    *("list_page", "watch"),
 )
 _CACHE: Final = ("get", "put", "delete", "hits", "misses")
 _FILES: Final = ("open", "stat", "list", "delete")
@@ -45,6 +46,8 @@ MEMBERS: Final[Mapping[str, tuple[str, ...]]] = {
     "shardkv.aio.View": (*_VIEW, "contains", "count"),
     "shardkv.TransactionView": ("get", "put", "delete"),
     "shardkv.aio.TransactionView": ("get", "put", "delete"),
+    "shardkv.ViewWatch": ("next", "close"),
+    "shardkv.aio.ViewWatch": ("next", "aclose"),
     "shardkv.Codec": ("dumps", "loads"),
     "shardkv.Lock": (),
     "shardkv.aio.Lock": ("acquire",),

@@ -29,6 +29,7 @@ from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, get_args
 
 from shardkv.client.engine.arguments import key_of
+from shardkv.client.interrupts import is_interrupt
 from shardkv.client.txn.optimistic import (
     ReadWriteSet,
     RetryPolicy,
@@ -214,11 +215,18 @@ def transact(
     """Run a transaction function in this thread. See `optimistic.transact`."""
     retry_policy = clerk.retry_policy(timeout)
     has_waited = False
+    raised_in_reads: list[Exception] = []
+
+    def read(key: bytes) -> Row:
+        try:
+            return ask(clerk.get_row, key, timeout=retry_policy.left)
+        except Exception as error:  # Including one that another greenlet has thrown into this one.
+            raised_in_reads.append(error)
+            raise
+
     try:
         while True:
-            transaction = Transaction(
-                lambda key: ask(clerk.get_row, key, timeout=retry_policy.left)
-            )
+            transaction = Transaction(read)
             notes, failure = transaction.notes, None
             try:
                 result = function(transaction)
@@ -232,6 +240,8 @@ def transact(
             except ShardKVError:
                 raise  # Store errors are not caused by inconsistent reads, so do not validate them.
             except Exception as error:
+                if error in raised_in_reads or is_interrupt(error):
+                    raise  # Nor are these, and a retry would swallow them.
                 failure = error
             finally:
                 notes.end()

@@ -1,10 +1,11 @@
 """The asyncio client's typed view of a prefix."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from shardkv.client.txn.optimistic import Transaction
+from shardkv.client.views.records import ViewChange, ViewPage
 from shardkv.client.views.schema import (
     MISSING,
     Schema,
@@ -14,9 +15,11 @@ from shardkv.client.views.schema import (
     or_default,
 )
 from shardkv.errors import VersionMismatch
+from shardkv.limits import PAGE_ROWS_MAX
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
+    from shardkv.client.watches import Watch
 
 V = TypeVar("V")
 Default = TypeVar("Default")
@@ -226,6 +229,7 @@ class View(Generic[V]):
         start: str | None = None,
         end: str | None = None,
         reverse: bool = False,
+        after: str | None = None,
         limit: int | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[tuple[str, V]]:
@@ -233,14 +237,99 @@ class View(Generic[V]):
         schema = self._schema
         rows = self._clerk.list(
             schema.bound(prefix),
-            start=None if start is None else schema.bound(start),
-            end=None if end is None else schema.bound(end),
+            start=schema.optional_bound(start),
+            end=schema.optional_bound(end),
             reverse=reverse,
+            after=schema.optional_bound(after),
             limit=limit,
             values=True,
             timeout=timeout,
         )
         return (schema.item(row) async for row in rows)
+
+    async def list_page(
+        self,
+        prefix: str = "",
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        after: str | None = None,
+        token: str | None = None,
+        limit: int = PAGE_ROWS_MAX,
+        timeout: float | None = None,
+    ) -> ViewPage[V]:
+        """Return one page of the keys in a range, with their values, as the blocking view does."""
+        schema = self._schema
+        page = await self._clerk.list_page(
+            schema.bound(prefix),
+            start=schema.optional_bound(start),
+            end=schema.optional_bound(end),
+            reverse=reverse,
+            after=schema.optional_bound(after),
+            token=token,
+            limit=limit,
+            values=True,
+            timeout=timeout,
+        )
+        return schema.page(page)
+
+    def watch(
+        self,
+        prefix: str = "",
+        *,
+        key: str | None = None,
+        existing: bool = False,
+        timeout: float | None = None,
+    ) -> "ViewWatch[V]":
+        """Watch the view's keys for changes, with the same arguments as the blocking view."""
+        start, whole = self._schema.watched(prefix, key)
+        watch = self._clerk.watch(start, key=whole, existing=existing, timeout=timeout)
+        return ViewWatch(watch, self._schema)
+
+
+class ViewWatch(Generic[V]):
+    """An asynchronous iterator of `ViewChange` events, returned by `View.watch`.
+
+    It behaves like `Watch`: awaiting it, or entering it with `async with`, waits until it is
+    established. A value that cannot be decoded raises `DecodeError`, and the next call continues
+    with the following change.
+    """
+
+    def __init__(self, watch: "Watch", schema: Schema[V]) -> None:
+        self._watch, self._schema = watch, schema
+
+    def __await__(self) -> Generator[Any, Any, Self]:
+        return self.__aenter__().__await__()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> ViewChange[V]:
+        return self._schema.change(await anext(self._watch))
+
+    async def next(self, timeout: float | None = None) -> ViewChange[V] | None:
+        """Return the next change, or None if there is none within `timeout` seconds.
+
+        Args:
+            timeout: The number of seconds to wait. Use 0 to poll, or None to wait indefinitely.
+
+        Raises:
+            Closed: The watch is closed.
+        """
+        change = await self._watch.next(timeout)
+        return None if change is None else self._schema.change(change)
+
+    async def aclose(self) -> None:
+        """Close the watch. Further calls have no effect."""
+        await self._watch.aclose()
+
+    async def __aenter__(self) -> Self:
+        await self._watch
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.aclose()
 
 
 class TransactionView(Generic[V]):

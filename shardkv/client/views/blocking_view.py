@@ -16,9 +16,10 @@ from collections.abc import (
 from contextlib import suppress
 from datetime import timedelta
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, overload
 
 from shardkv.client.blocking import Transaction
+from shardkv.client.views.records import ViewChange, ViewPage
 from shardkv.client.views.schema import (
     MISSING,
     Schema,
@@ -27,11 +28,14 @@ from shardkv.client.views.schema import (
     check_modified,
     or_default,
 )
-from shardkv.errors import InvalidArgument, VersionMismatch
+from shardkv.errors import InvalidArgument, ShardKVError, VersionMismatch
+from shardkv.limits import PAGE_ROWS_MAX
 
 if TYPE_CHECKING:
     from _typeshed import SupportsKeysAndGetItem
 
+    from shardkv.client.watches import Changes
+    from shardkv.coordination import Change
     from shardkv.sync import Store
 
 V = TypeVar("V")
@@ -302,6 +306,7 @@ class View(MutableMapping[str, V]):
         start: str | None = None,
         end: str | None = None,
         reverse: bool = False,
+        after: str | None = None,
         limit: int | None = None,
         timeout: float | None = None,
     ) -> Iterator[tuple[str, V]]:
@@ -312,20 +317,87 @@ class View(MutableMapping[str, V]):
             start: The lowest key to include.
             end: Include only keys below this.
             reverse: Whether to iterate in descending order.
+            after: Resume after this key, in the direction of the iteration.
             limit: The maximum number of keys, or None for all.
             timeout: The timeout for each page, in seconds.
         """
         schema = self._schema
         rows = self._store.list(
             schema.bound(prefix),
-            start=None if start is None else schema.bound(start),
-            end=None if end is None else schema.bound(end),
+            start=schema.optional_bound(start),
+            end=schema.optional_bound(end),
             reverse=reverse,
+            after=schema.optional_bound(after),
             limit=limit,
             values=True,
             timeout=timeout,
         )
         return map(schema.item, rows)
+
+    def list_page(
+        self,
+        prefix: str = "",
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        after: str | None = None,
+        token: str | None = None,
+        limit: int = PAGE_ROWS_MAX,
+        timeout: float | None = None,
+    ) -> ViewPage[V]:
+        """Return one page of the keys in a range, with their values.
+
+        A page holds at most 1,000 keys or about 1 MiB, so it may be shorter than `limit` although
+        more keys follow. The last page is the one without a token.
+
+        Args:
+            prefix: Include only the view's keys that start with this.
+            start: The lowest key to include.
+            end: Include only keys below this.
+            reverse: Whether to list in descending order.
+            after: Start after this key. Cannot be combined with `token`.
+            token: The token of the previous page, which must have had the same `prefix`, `start`,
+                `end` and `reverse`.
+            limit: The maximum number of keys, at least 1.
+            timeout: The timeout in seconds.
+
+        Raises:
+            InvalidArgument: The token was truncated or modified, or belongs to a different listing.
+        """
+        schema = self._schema
+        page = self._store.list_page(
+            schema.bound(prefix),
+            start=schema.optional_bound(start),
+            end=schema.optional_bound(end),
+            reverse=reverse,
+            after=schema.optional_bound(after),
+            token=token,
+            limit=limit,
+            values=True,
+            timeout=timeout,
+        )
+        return schema.page(page)
+
+    def watch(
+        self,
+        prefix: str = "",
+        *,
+        key: str | None = None,
+        existing: bool = False,
+        timeout: float | None = None,
+    ) -> "ViewWatch[V]":
+        """Watch the view's keys for changes, with the guarantees and errors of `Store.watch`.
+
+        Args:
+            prefix: Watch only the view's keys that start with this.
+            key: Watch only this key, instead of a prefix.
+            existing: Report the keys that already exist first.
+            timeout: The time allowed for establishing the watch, in seconds.
+        """
+        start, whole = self._schema.watched(prefix, key)
+        changes = self._store.watch(start, key=whole, existing=existing, timeout=timeout)
+        return ViewWatch(changes, self._schema)
 
     def _first(self) -> str | None:
         row = next(self._store.list(self._schema.prefix, limit=1), None)
@@ -355,6 +427,52 @@ class _Values(ValuesView[V]):
 
     def __contains__(self, value: object) -> bool:
         return any(found == value for found in self)
+
+
+class ViewWatch(Iterator[ViewChange[V]]):
+    """An iterator of `ViewChange` events, returned by `View.watch`.
+
+    It behaves like `Watch`. A value that cannot be decoded raises `DecodeError`, and the next call
+    continues with the following change.
+    """
+
+    def __init__(self, changes: "Changes", schema: Schema[V]) -> None:
+        self._changes, self._schema = changes, schema
+        self._undecoded: list[Change] = []  # Keeps an event if its decoding is interrupted.
+
+    def __next__(self) -> ViewChange[V]:
+        """Wait for the next change. Iteration stops when any thread closes the watch or store."""
+        return self._decode(self._undecoded.pop() if self._undecoded else next(self._changes))
+
+    def next(self, timeout: float | None = None) -> ViewChange[V] | None:
+        """Return the next change, or None if there is none within `timeout` seconds.
+
+        Args:
+            timeout: The number of seconds to wait. Use 0 to poll, or None to wait indefinitely.
+
+        Raises:
+            Closed: The watch or its store is closed.
+        """
+        change = self._undecoded.pop() if self._undecoded else self._changes.next(timeout)
+        return None if change is None else self._decode(change)
+
+    def close(self) -> None:
+        """Close the watch. Further calls have no effect."""
+        self._changes.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def _decode(self, change: "Change") -> ViewChange[V]:
+        try:
+            return self._schema.change(change)
+        except BaseException as error:
+            if not isinstance(error, ShardKVError):
+                self._undecoded.append(change)
+            raise
 
 
 class TransactionView(Generic[V]):

@@ -7,8 +7,12 @@ from types import EllipsisType
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from shardkv.client.engine.arguments import collection_items, key_of, mapping, octets, ttl_ms
+from shardkv.client.interrupts import is_interrupt
+from shardkv.client.listing import ListPage
 from shardkv.client.views.codecs import Codec, codec_of
+from shardkv.client.views.records import ViewChange, ViewPage
 from shardkv.codec_errors import DecodeError, EncodeError
+from shardkv.coordination import Change
 from shardkv.errors import InvalidArgument, ValueTooLong
 from shardkv.file_errors import IsAFile
 from shardkv.limits import VALUE_BYTES_MAX
@@ -62,6 +66,17 @@ class Schema(Generic[V]):
         except UnicodeEncodeError:
             raise InvalidArgument(f"key {quoted(key)} is not valid Unicode") from None
 
+    def optional_bound(self, key: object) -> bytes | None:
+        return None if key is None else self.bound(key)
+
+    def watched(self, prefix: str, key: str | None) -> tuple[bytes, bytes | None]:
+        """Return the `prefix` and `key` arguments of the store's `watch`."""
+        if key is None:
+            return self.bound(prefix), None
+        if prefix != "":
+            raise InvalidArgument("pass either prefix or key, not both")
+        return b"", self.key(key)
+
     def key(self, key: object) -> bytes:
         """Return the stored key for a key of the view."""
         return key_of(self.bound(key))
@@ -90,6 +105,8 @@ class Schema(Generic[V]):
             if len(data) > VALUE_BYTES_MAX:
                 raise ValueTooLong(len(data))
         except Exception as error:
+            if is_interrupt(error):
+                raise
             raise EncodeError(stored, error) from error
         return data
 
@@ -101,6 +118,8 @@ class Schema(Generic[V]):
         try:
             return self._codec.loads(data)
         except Exception as error:
+            if is_interrupt(error):
+                raise
             raise DecodeError(stored, error) from error
 
     def decode_all(self, found: Mapping[bytes, bytes | None]) -> dict[str, V]:
@@ -117,6 +136,15 @@ class Schema(Generic[V]):
         if is_head(row.value):
             raise IsAFile(row.key)
         return self.name(row.key), self.decode(row.key, row.value)
+
+    def page(self, page: ListPage) -> ViewPage[V]:
+        return ViewPage(tuple(map(self.item, page.rows)), page.token)
+
+    def change(self, change: Change) -> ViewChange[V]:
+        key, data, version = change
+        if is_head(data):
+            raise IsAFile(key)
+        return ViewChange(self.name(key), None if data is None else self.decode(key, data), version)
 
 
 def or_default(key: str, found: Any, default: Any) -> Any:

@@ -106,3 +106,27 @@ def test_atomic_operations_of_two_clients_survive_a_node_failure() -> None:
         assert created.count(True) == 1
 
     simulate(scenario)
+
+
+def test_pages_and_watches() -> None:
+    async def scenario(_: SimCluster, kv: aio.Store, other: aio.Store) -> None:
+        view = kv.view("v/")
+        await view.put_many({"a": 1, "b": 2, "c": 3})
+
+        first = await view.list_page(limit=2)
+        assert first.items == (("a", 1), ("b", 2))
+        assert await view.list_page(token=first.token) == ((("c", 3),), None)
+        assert [item async for item in view.scan(after="b")] == [("c", 3)]
+
+        single = await view.watch(key="a")
+        async with view.watch("c", existing=True) as changes:
+            assert (await anext(changes))[:2] == ("c", 3)
+            await other.delete("v/c")
+            assert await changes.next(10) == ("c", None, 0)
+            assert await changes.next(1) is None
+        assert [change async for change in changes] == []
+        version = await other.put("v/a", "[]")
+        assert await single.next(10) == ("a", [], version)
+        await single.aclose()
+
+    simulate(scenario)

@@ -357,3 +357,55 @@ def test_update_does_not_store_an_option_as_a_key(view: View[Any], option: str) 
     assert not view
     view.update({option: 5}, other=6)
     assert dict(view.items()) == {option: 5, "other": 6}
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_pages_cover_a_range_once(view: View[Any], reverse: bool) -> None:
+    view.update({key: [key] for key in "abcdefg"})
+    expected = sorted([(key, [key]) for key in "bcdef"], reverse=reverse)
+
+    pages = [view.list_page(start="b", end="g", reverse=reverse, limit=2)]
+    while (token := pages[-1].token) is not None:
+        pages.append(view.list_page(start="b", end="g", reverse=reverse, limit=2, token=token))
+
+    assert [list(page.items) for page in pages] == [expected[:2], expected[2:4], expected[4:]]
+    after = expected[2][0]
+    assert list(view.scan(start="b", end="g", reverse=reverse, after=after)) == expected[3:]
+    assert view.list_page(reverse=reverse, after=after, limit=1).items == (expected[3],)
+    with pytest.raises(InvalidArgument, match="different listing"):
+        view.list_page("b", token=pages[0].token)
+
+
+def test_a_watch_decodes_changes_and_continues_after_a_bad_value(
+    kv: Store, view: View[Any], prefix: str
+) -> None:
+    with view.watch("a") as changes, view.watch(key="a") as single:
+        view["b"] = "outside"
+        view["a1"] = None
+        stored = next(changes)
+        del view["a1"]
+        deleted = next(changes)
+        kv.put(f"{prefix}a2", "not JSON")
+        with pytest.raises(DecodeError):
+            next(changes)
+        view["a"] = {"n": 1}
+
+        assert (stored.key, stored.value, stored.deleted) == ("a1", None, False)
+        assert (deleted.key, deleted.value, deleted.deleted) == ("a1", None, True)
+        version = kv.get_row(f"{prefix}a").version
+        assert changes.next(10) == single.next(10) == ("a", {"n": 1}, version)
+        assert changes.next(0) is None
+    assert list(changes) == []
+    with pytest.raises(InvalidArgument, match="either prefix or key"):
+        view.watch("a", key="a")
+
+
+def test_modify_keeps_a_ttl_that_changed_after_its_read(view: View[Any]) -> None:
+    view.put("key", 1, ttl=60)
+
+    def increment(value: int) -> int:
+        view.expire("key", 3600)  # This leaves the version unchanged, so there is no retry.
+        return value + 1
+
+    assert view.modify("key", increment) == 2
+    assert minutes_left(view, "key") == 60

@@ -1,0 +1,38 @@
+"""The decoded pages and watch events that the blocking and the asyncio view return."""
+
+from typing import Generic, NamedTuple, TypeVar
+
+from shardkv.types import Version
+
+V = TypeVar("V")
+
+
+class ViewPage(NamedTuple, Generic[V]):
+    """One page of a view, returned by `View.list_page`.
+
+    Attributes:
+        items: The keys, without the view's prefix, and their decoded values, in order.
+        token: The token to pass to `list_page` for the next page, or None if this is the last page.
+    """
+
+    items: tuple[tuple[str, V], ...]
+    token: str | None
+
+
+class ViewChange(NamedTuple, Generic[V]):
+    """An event of `View.watch`: the latest state of a key that changed.
+
+    Attributes:
+        key: The key, without the view's prefix.
+        value: The decoded value, or None if the key was deleted or has expired.
+        version: The new version, or 0 if the key no longer exists.
+    """
+
+    key: str
+    value: V | None
+    version: Version
+
+    @property
+    def deleted(self) -> bool:
+        """Whether the key was deleted or has expired, as opposed to holding the value None."""
+        return self.version == 0
