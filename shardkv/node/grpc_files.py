@@ -5,11 +5,11 @@ from typing import Final
 
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
+from labrpc.grpc.unknown_fields import check_known_fields
 from shardkv.client.recipes.files import FileInfo
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, MIB
 from shardkv.node.auth.authorized_store import Store
-from shardkv.node.grpc_fields import check_known_fields
 from shardkv.node.uploads import CHUNKS_EACH, UploadSlots
 
 DOWNLOADS_MAX: Final = 64

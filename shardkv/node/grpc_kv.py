@@ -22,6 +22,7 @@ from typing import Any, Concatenate, Final, NoReturn, ParamSpec, TypedDict, Type
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.kv import CallerInfo
+from labrpc.grpc.unknown_fields import check_known_fields
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import User
 from shardkv.client.clerk import Clerk
@@ -52,7 +53,6 @@ from shardkv.node.auth.audit import AuditEvent
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.principal import Principal
-from shardkv.node.grpc_fields import check_known_fields
 from shardkv.node.grpc_files import TypedFiles
 from shardkv.node.range_deletes import RunningDelete, check_key_count
 from shardkv.protocol.admin import NodeStatus
