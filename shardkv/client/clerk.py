@@ -1502,6 +1502,9 @@ class Clerk:
         key_field: str | None = None,
         value_field: str | None = None,
         ttl_field: str | None = None,
+        quotes: bool | None = None,
+        skip_empty_keys: bool = False,
+        skip_incomplete: bool = False,
     ) -> "ImportResult":
         """Write the rows of a CSV, JSON Lines or JSON file, or of a `shardkv export`.
 
@@ -1521,6 +1524,10 @@ class Clerk:
             value_field: The field or column of the value, or `"*"` for the whole row as JSON.
                 Defaults to `"value"`.
             ttl_field: The field or column of the TTL in seconds.
+            quotes: Whether double quotes enclose CSV cells, or are ordinary characters.
+            skip_empty_keys: Whether to skip rows with an empty key instead of raising an error.
+            skip_incomplete: Whether to skip large Redis collections whose segments are missing
+                instead of raising an error.
 
         Raises:
             MalformedFile: A row is invalid, or the file is ambiguous. Nothing was written.
@@ -1531,7 +1538,8 @@ class Clerk:
             from shardkv.interchange.rows import ImportOptions
 
         fields = key_field, value_field, ttl_field
-        options = ImportOptions(format, encoding, separator, header, *fields)
+        skips = skip_empty_keys, skip_incomplete
+        options = ImportOptions(format, encoding, separator, header, *fields, quotes, *skips)
         return await import_file(self, path, octets(prefix, "prefix"), options)
 
     async def export_file(
@@ -1546,7 +1554,8 @@ class Clerk:
         """Write the keys that start with `prefix` to a CSV, JSON Lines or JSON file.
 
         The file appears only when it is complete. Like `list`, an export is not a snapshot. Stored
-        files are skipped and counted.
+        files are skipped and counted. Large Redis collections, lock claims and siblings outside the
+        prefix are also skipped, and a `UserWarning` counts them.
 
         Args:
             path: The file to create.

@@ -26,8 +26,8 @@ from shardkv.interchange.omissions import Omission, omission_of
 from shardkv.interchange.redis_segments import (
     CollectionSurvey,
     Head,
-    home_key,
     home_of_key,
+    new_home,
     parse_head,
     parse_segment,
     segment_key,
@@ -149,7 +149,7 @@ class _NewCollection:
         self, store: "Clerk", key: bytes, head: Head, needed: set[int], in_store: set[int]
     ) -> None:
         self._store, self._key, self._head, self._in_store = store, key, head, in_store
-        self._home = home_key(key, store.rng.getrandbits(64))
+        self._home = new_home(key, store.rng)
         self._home_version: int | None = None
         self._creating = asyncio.Lock()
         self._unstarted = needed

@@ -7,7 +7,9 @@ name alone proves nothing, because any client may use a name of the same form.
 
 import re
 from collections.abc import Iterable, Iterator
+from random import Random
 from typing import Any, Final, NamedTuple
+from zlib import crc32
 
 import msgpack
 
@@ -115,9 +117,10 @@ def home_of_key(key: bytes) -> bytes | None:
     return None if found is None else found[1]
 
 
-def home_key(key: bytes, home_id: int) -> bytes:
-    """Return the home with this 64-bit ID for a collection at `key`."""
-    return b"{%b}/list/%016x" % (key[:_NAME_BYTES_MAX], home_id)
+def new_home(key: bytes, rng: Random) -> bytes:
+    """Return a random home for a collection at `key`, with the checksum that a gateway adds."""
+    start = b"{%b}/list/%010x" % (key[:_NAME_BYTES_MAX], rng.getrandbits(40))
+    return start + b"%06x" % (crc32(start) & 0xFFFFFF)
 
 
 def segment_key(home: bytes, number: int) -> bytes:

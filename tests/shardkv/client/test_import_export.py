@@ -146,6 +146,15 @@ def test_a_failed_write_says_which_lines_were_written(
     asyncio.run(main())
 
 
+def test_quotes_may_be_literal_and_empty_keys_skipped(kv: shardkv.Store, tmp_path: Path) -> None:
+    (tmp_path / "in.tsv").write_text('key\tvalue\na\t"1\n\t2\nb\t3"\n')
+
+    with pytest.warns(UserWarning, match="skipped 1 rows with an empty key"):
+        kv.import_file(tmp_path / "in.tsv", quotes=False, skip_empty_keys=True)
+
+    assert {row.key: row.value for row in kv.list(values=True)} == {b"a": b'"1', b"b": b'3"'}
+
+
 def test_an_export_of_no_keys_can_be_imported(kv: shardkv.Store, tmp_path: Path) -> None:
     for name in ("out.csv", "out.jsonl", "out.json"):
         kv.export_file(tmp_path / name)

@@ -14,10 +14,8 @@ import pytest
 import shardkv
 from shardkv import aio
 from shardkv.cli.export_command import NAME, ExportWriter, write_rows
-from shardkv.client import import_export
 from shardkv.interchange.omissions import warnings_for
 from shardkv.interchange.redis_segments import parse_head
-from shardkv.interchange.rows import ImportOptions
 from shardkv.interchange.writers import WRITERS
 from shardkv.protocol.files import HEAD, HIDDEN
 from shardkv.protocol.hinted_handoff import ID_BYTES
@@ -159,7 +157,7 @@ async def test_a_head_without_all_its_segments_is_refused(
     assert await versions(kv) == before
 
     with warned() as messages:
-        await import_export.import_file(kv, path, b"", ImportOptions(skip_incomplete=True))
+        await kv.import_file(path, skip_incomplete=True)
     assert messages[0] == "skipped 1 large Redis collections whose segments are missing"
     assert await versions(kv) == before | {b"a": (await kv.get_row("a")).version}
 

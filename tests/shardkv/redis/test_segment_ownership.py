@@ -1,12 +1,14 @@
 """Tests that garbage collection deletes the gateway's rows, and only those."""
 
 import asyncio
+from random import Random
 
 import pytest
 
+from shardkv.interchange import redis_segments
 from shardkv.redis import segment_gc
 from shardkv.redis.data import segment_writes
-from shardkv.redis.data.segments import MARK, encode_segment, homes_of
+from shardkv.redis.data.segments import MARK, encode_segment, homes_of, is_home_of
 from shardkv.redis.data.tree import Leaf
 from tests.support.redis_cluster import World, played, story
 from tests.support.redis_large import (
@@ -89,6 +91,13 @@ async def test_a_home_that_outlives_all_its_segments_is_collected(world: World) 
     await segment_gc.sweep(world.kv, b"{")
 
     assert not await stored(world.kv)
+
+
+@pytest.mark.parametrize("name", [b"k", b"}/list/", b"x" * 4096], ids=lambda name: repr(name)[:9])
+def test_the_collector_recognizes_the_homes_that_an_import_creates(name: bytes) -> None:
+    home = redis_segments.new_home(name, Random(1))
+
+    assert is_home_of(home, name) and not is_home_of(home, b"other")
 
 
 @pytest.mark.parametrize("value", [None, b"", b"other", b"x" * 5000], ids=lambda v: repr(v)[:9])

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.errors import Unavailable
+from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, VALUE_BYTES_MAX
 from shardkv.redis import committer, evaluation, segment_gc, segment_staging
 from shardkv.redis.commands import keys
@@ -357,13 +357,13 @@ def test_a_queue_is_whole_if_its_commit_fails(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(committer, "DROPPED_MAX", 0)  # Every segment is deleted after the commit.
 
     async def fail(*args: Any, **options: Any) -> None:
-        raise Unavailable("no quorum")
+        raise InvalidArgument("the store rejects the commit")
 
     async def tell(world: World) -> None:
         await filled(world.client(), "q", ITEMS[:30])
         monkeypatch.setattr(world.account().kv, "txn", fail)
 
-        assert (await world.client().ask("LTRIM q 20 -1")).startswith("TRYAGAIN")
+        assert (await world.client().ask("LTRIM q 20 -1")).endswith("rejects the commit")
 
         await asyncio.sleep(0.5)
         assert await world.client(1).ask("LRANGE q 0 -1") == ITEMS[:30]
