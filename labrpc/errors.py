@@ -13,7 +13,14 @@ from typing import Final
 
 
 class RpcError(Exception):
-    """The base class of errors from a failed call."""
+    """The base class of errors from a failed call.
+
+    Attributes:
+        error_type: The stable name that the typed service reports to its client. If it is empty,
+            the name follows from the status code.
+    """
+
+    error_type = ""
 
 
 class Unreachable(RpcError):

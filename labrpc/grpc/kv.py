@@ -7,13 +7,13 @@ their meaning; a `KvHandler` executes the operations.
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
-from typing import Final, Protocol, TypeVar, cast
+from typing import Final, NoReturn, Protocol, TypeVar, cast
 from urllib.parse import unquote
 
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
-from labrpc.errors import Refused, Unknown, Unreachable
+from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.in_flight import ConnectionInFlight, PortInFlight, Stopping, internal_error
 from labrpc.grpc.tls import names_of
@@ -25,6 +25,27 @@ ANSWER_SECONDS: Final = 0.1
 This leaves time to report whether the operation may have been applied.
 """
 KV_SERVICE = kv.DESCRIPTOR.services_by_name["Kv"].full_name
+ERROR_TYPE: Final = "shardkv-error-type"
+"""The trailing metadata key that holds the stable name of an error."""
+_DEFAULT_ERROR_TYPES: Final = {
+    grpc.StatusCode.INVALID_ARGUMENT: "bad-request",
+    grpc.StatusCode.RESOURCE_EXHAUSTED: "overloaded",
+    grpc.StatusCode.DEADLINE_EXCEEDED: "outcome-unknown",
+    grpc.StatusCode.ABORTED: "stream-too-slow",
+    grpc.StatusCode.INTERNAL: "internal-error",
+}
+_READS: Final = frozenset(
+    {"Get", "Snapshot", "List", "ListRange", "Count", "Watch", "Remaining", "GetFile", "Copies",
+     "Status"}
+)  # fmt: skip
+_OPTION_FIELDS: Final = {
+    "dry-run": "dry_run",
+    **dict.fromkeys(("if-version", "if-match", "if-none-match"), "if_version"),
+    "idempotency-key": "request_id",
+    **dict.fromkeys(("ttl", "ttl-seconds", "shardkv-ttl"), "ttl_seconds"),
+    "keep-ttl": "keep_ttl",
+}
+"""Safety options that a client may mistakenly send as metadata, and the field for each."""
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
 Request = TypeVar("Request", bound=Message)
@@ -138,6 +159,11 @@ class KvHandler(Protocol):
 def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericRpcHandler:
     """Build the service for a gRPC server whose in-flight operations `work` counts."""
 
+    def admitted(name: str, context: Context) -> Awaitable[KvHandler]:
+        if name not in _READS:
+            _check_metadata(context)
+        return kv_authorizer.admitted(name, CallerInfo(context))
+
     def method(
         name: str,
         decode: Callable[[bytes], Request],
@@ -146,28 +172,30 @@ def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericR
         async def answer(raw: bytes, context: Context) -> bytes:
             try:
                 request = decode(raw)
-            except DecodeError:
-                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "malformed request message")
+            except DecodeError as error:
+                await _abort(context, error)
             left = context.time_remaining()  # None if the client set no deadline
             timeout = UNARY_SECONDS_MAX if left is None else min(left, UNARY_SECONDS_MAX)
             if timeout <= 0:  # the client has stopped waiting, and this node is overloaded
                 text = "the deadline passed before the request was started; it had no effect"
-                await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, text)
+                late = Refused("DEADLINE_EXCEEDED", text)
+                late.error_type = "unavailable"
+                await _abort(context, late)
             # Use one per call, because gRPC itself limits the calls on a connection.
             share = ConnectionInFlight()
             try:
                 work.admit(share, len(raw))
             except Stopping as stopping:
-                await context.abort(grpc.StatusCode.UNAVAILABLE, str(stopping))
+                await _abort(context, Unreachable(str(stopping)))
             except Refused as refusal:
-                await context.abort(grpc.StatusCode[refusal.code], refusal.message)
+                await _abort(context, refusal)
             loop = asyncio.get_running_loop()
             outcome: asyncio.Future[bytes] = loop.create_future()
 
             async def job() -> None:
                 """Execute the operation in a task that continues if the client disconnects."""
                 try:
-                    handler = await kv_authorizer.admitted(name, CallerInfo(context))
+                    handler = await admitted(name, context)
                     seconds = max(timeout - ANSWER_SECONDS, timeout / 2)
                     reply = await carry_out(handler)(request, seconds)
                     _settle(outcome, reply.SerializeToString())
@@ -182,15 +210,11 @@ def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericR
             try:
                 return await outcome
             except TimeoutError:
-                code, text = (
-                    grpc.StatusCode.DEADLINE_EXCEEDED,
-                    "outcome unknown: the operation timed out",
-                )
+                await _abort(context, Unknown("the operation timed out"))
             except Exception as error:
-                code, text = _said(error)
+                await _abort(context, error)
             finally:
                 timer.cancel()
-            return await context.abort(code, text)
 
         return grpc.unary_unary_rpc_method_handler(answer)
 
@@ -201,7 +225,7 @@ def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericR
     ) -> "grpc.RpcMethodHandler[bytes, bytes]":
         async def answer(raw: bytes, context: Context) -> None:
             try:
-                handler = await kv_authorizer.admitted(name, CallerInfo(context))
+                handler = await admitted(name, context)
                 # Close the generator before reporting an error, as the client may not be reading.
                 found = cast(AsyncGenerator[Message, None], replies(handler)(decode(raw)))
                 async with aclosing(found) as messages:
@@ -209,10 +233,8 @@ def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericR
                         data = reply.SerializeToString()
                         async with _progress(len(data), "read nothing from this stream"):
                             await context.write(data)
-                return
             except Exception as error:
-                code, text = _said(error)
-            await context.abort(code, text)
+                await _abort(context, error)
 
         return grpc.unary_stream_rpc_method_handler(answer)
 
@@ -228,11 +250,10 @@ def kv_service(kv_authorizer: KvAuthorizer, work: PortInFlight) -> grpc.GenericR
                 yield kv.PutFileRequest.FromString(raw)
 
         try:
-            handler = await kv_authorizer.admitted("PutFile", CallerInfo(context))
+            handler = await admitted("PutFile", context)
             return (await handler.put_file(requests())).SerializeToString()
         except Exception as error:
-            code, text = _said(error)
-        return await context.abort(code, text)
+            await _abort(context, error)
 
     return grpc.method_handlers_generic_handler(
         KV_SERVICE,
@@ -296,6 +317,25 @@ def _settle(outcome: asyncio.Future[bytes], result: bytes | Exception) -> None:
         outcome.set_exception(result)
     else:
         outcome.set_result(result)
+
+
+def _check_metadata(context: Context) -> None:
+    """Reject a write that has a safety option in its metadata, where it would have no effect."""
+    for key, _ in context.invocation_metadata() or ():
+        field = _OPTION_FIELDS.get(key.replace("_", "-").removeprefix("x-"))
+        if field is not None:
+            raise Refused(
+                "INVALID_ARGUMENT",
+                f"metadata key {key} is not supported; use a request that has the field {field}",
+            )
+
+
+async def _abort(context: Context, error: Exception) -> NoReturn:
+    """Fail the call with the status code, message and stable name of an error."""
+    code, text = _said(error)
+    name = error.error_type if isinstance(error, RpcError) else ""
+    name = name or _DEFAULT_ERROR_TYPES.get(code, "unavailable")
+    await context.abort(code, text, ((ERROR_TYPE, name),))
 
 
 def _said(error: Exception) -> tuple[grpc.StatusCode, str]:

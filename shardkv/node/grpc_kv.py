@@ -19,7 +19,7 @@ from contextlib import nullcontext
 from functools import partial, wraps
 from typing import Any, Concatenate, Final, NoReturn, ParamSpec, TypedDict, TypeVar
 
-from labrpc.errors import Refused, Unknown, Unreachable
+from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.kv import CallerInfo
 from labrpc.grpc.unknown_fields import check_known_fields
@@ -53,6 +53,7 @@ from shardkv.node.auth.audit import AuditEvent
 from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.principal import Principal
+from shardkv.node.error_types import error_type
 from shardkv.node.grpc_files import TypedFiles
 from shardkv.node.range_deletes import RunningDelete, check_key_count
 from shardkv.protocol.admin import NodeStatus
@@ -388,10 +389,8 @@ class TypedService:
                     **_reading(request),
                 )
         except TimeoutError:
-            raise Refused(
-                "DEADLINE_EXCEEDED",
-                "the count did not finish in time; set a later deadline or count a smaller range",
-            ) from None
+            text = "the count did not finish in time; set a later deadline or count a smaller range"
+            raise _named(Refused("DEADLINE_EXCEEDED", text), "unavailable") from None
         await self._still()
         return kv.CountReply(count=keys, session=_token(session))
 
@@ -507,7 +506,7 @@ class TypedService:
                 f"the key's sibling values total more than {SNAPSHOT_BYTES_MAX} bytes; use the "
                 "HTTP API instead"
             )
-            raise Refused("RESOURCE_EXHAUSTED", text)
+            raise _named(Refused("RESOURCE_EXHAUSTED", text), "value-too-long")
         return kv.CopiesReply(
             own=kv.ListedRow(key=request.key, version=found.row.version, value=found.row.value),
             copies=[
@@ -690,31 +689,41 @@ def _token(session: ReadSession | None) -> str:
 
 
 def _translate(error: ShardKVError) -> NoReturn:
-    """Raise the transport error, with its gRPC status code, that corresponds to a store error."""
+    """Raise the transport error that corresponds to a store error."""
+    raise _named(_transport_error(error), error_type(error)) from error
+
+
+def _named(failure: RpcError, name: str) -> RpcError:
+    failure.error_type = name
+    return failure
+
+
+def _transport_error(error: ShardKVError) -> RpcError:
+    """Return the transport error, with its gRPC status code, that corresponds to a store error."""
     match error:
         case NotOneShard():  # with another shard count, the keys might share a shard
-            raise Refused("FAILED_PRECONDITION", str(error)) from error
+            return Refused("FAILED_PRECONDITION", str(error))
         case ValueTooLong():
-            raise Refused(
+            return Refused(
                 "INVALID_ARGUMENT",
                 f"{error}; for larger values use PutFile, or PUT /files/KEY over HTTP",
-            ) from error
+            )
         case NotLoggedIn():
-            raise Refused("UNAUTHENTICATED", str(error)) from error
+            return Refused("UNAUTHENTICATED", str(error))
         case NotAllowed():
-            raise Refused("PERMISSION_DENIED", str(error)) from error
+            return Refused("PERMISSION_DENIED", str(error))
         case InvalidArgument():
-            raise Refused("INVALID_ARGUMENT", str(error)) from error
+            return Refused("INVALID_ARGUMENT", str(error))
         case NoSuchFile():
-            raise Refused("NOT_FOUND", str(error)) from error
+            return Refused("NOT_FOUND", str(error))
         case VersionMismatch():
-            raise Refused("FAILED_PRECONDITION", str(error)) from error
+            return Refused("FAILED_PRECONDITION", str(error))
         case Overloaded() | DiskFull() | NamesFull():
-            raise Refused("RESOURCE_EXHAUSTED", str(error)) from error
+            return Refused("RESOURCE_EXHAUSTED", str(error))
         case OutcomeUnknown():
-            raise Unknown(str(error)) from error
+            return Unknown(str(error))
         case Unavailable() | Closed():  # the node is stopping, so the client should try another
-            raise Unreachable(str(error)) from error
+            return Unreachable(str(error))
         case _:
             code = "UNAVAILABLE" if error.retriable else "FAILED_PRECONDITION"
-            raise Refused(code, str(error)) from error
+            return Refused(code, str(error))

@@ -248,7 +248,7 @@ class Late:
     def time_remaining(self) -> float:
         return 0.0  # what gRPC says then; None is for no deadline
 
-    async def abort(self, code: grpc.StatusCode, details: str) -> None:
+    async def abort(self, code: grpc.StatusCode, details: str, metadata: object) -> None:
         self.code = code
         raise grpc.aio.AbortError
 
