@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 @asynccontextmanager
 async def lost_quorum(world: World, key: str = "q") -> AsyncIterator[None]:
-    """Leave only the key's leader running. It still serves a cached key's commit, in vain."""
+    """Leave only the key's leader running, which accepts writes but cannot commit them."""
     (shard,) = await world.kv.shards_of([key])
     assert world.kv.config is not None
     leader = world.cluster.leader(world.kv.config.shards[shard])
@@ -77,18 +77,36 @@ def test_a_long_outage_closes_the_connection_without_a_reply(command: str) -> No
     played(tell, gateways=1)
 
 
-@story
-async def test_an_element_popped_for_a_client_that_left_in_an_outage_returns(world: World) -> None:
-    client = world.client()
-    await client.ask("RPUSH q a b")
-    async with lost_quorum(world):
-        client.send("BRPOP q 1")
-        await asyncio.sleep(1)
-        client.close()
-        await asyncio.sleep(2 * OUTAGE_SECONDS)
-    await asyncio.sleep(10)
+@pytest.mark.parametrize("client_leaves", [False, True])
+def test_a_pop_whose_commit_is_caught_by_an_outage_loses_no_element(
+    client_leaves: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def tell(world: World) -> None:
+        client, kv = world.client(), world.account().kv
+        await client.ask("RPUSH q a b")
+        is_committing, has_outage = asyncio.Event(), asyncio.Event()
 
-    assert await world.client().ask("LRANGE q 0 -1") == ["a", "b"]
+        async def commit(*args: Any, **options: Any) -> Any:
+            monkeypatch.undo()
+            is_committing.set()
+            await has_outage.wait()
+            return await kv.txn(*args, **options)
+
+        monkeypatch.setattr(kv, "txn", commit)
+        client.send("BRPOP q 1")
+        await is_committing.wait()
+        async with lost_quorum(world):
+            has_outage.set()
+            await asyncio.sleep(1)
+            if client_leaves:
+                client.close()
+            await asyncio.sleep(2 * OUTAGE_SECONDS)
+        await asyncio.sleep(10)
+
+        outcome = [*client.heard], await world.client().ask("LRANGE q 0 -1")
+        assert outcome == (([], ["a", "b"]) if client_leaves else ([["q", "b"]], ["a"]))
+
+    played(tell, gateways=1)
 
 
 @story
