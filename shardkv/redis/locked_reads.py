@@ -7,6 +7,7 @@ then from a single instant during the transaction, and a run that uses only them
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from typing import Final
 
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import octets
@@ -15,6 +16,9 @@ from shardkv.errors import CheckFailed, OutcomeUnknown
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow
 from shardkv.transactions import Version
+
+LOCKED_SECONDS_MAX: Final = 30.0
+"""Limits how long writers are locked out, even by a run that is waiting out an outage."""
 
 
 async def read_locked(
@@ -47,7 +51,7 @@ async def read_locked(
             refusals.append(refusal)
 
     with suppress(CheckFailed, OutcomeUnknown):  # Nothing is written, whatever the outcome.
-        await kv.read_locked(exists, attempt, timeout=retry_policy.left)
+        await kv.read_locked(exists, attempt, timeout=min(retry_policy.left, LOCKED_SECONDS_MAX))
         if refusals:
             raise refusals[0]
         return rows

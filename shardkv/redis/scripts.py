@@ -261,15 +261,18 @@ class _ScriptWorker:
             raise ErrorReply(f"ERR {NO_LUA}")
         # The gateway's environment may hold secrets, so only pass what Python needs to start.
         needed = {name: text for name, text in sources.environment().items() if name in _INHERITED}
-        process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-P",
-            "-m",
-            "shardkv.redis.script_process",
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            env={**needed, "PYTHONPATH": os.pathsep.join(sys.path)},
-        )
+        try:
+            process = await asyncio.create_subprocess_exec(
+                sys.executable,
+                "-P",
+                "-m",
+                "shardkv.redis.script_process",
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+                env={**needed, "PYTHONPATH": os.pathsep.join(sys.path)},
+            )
+        except OSError as error:  # For example, the gateway is out of file descriptors.
+            raise ErrorReply(f"ERR cannot start a script worker: {error.strerror}") from error
         helper = cls(process, user)
         try:
             await helper._from.readexactly(1)  # Wait for the ready signal.

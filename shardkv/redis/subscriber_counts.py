@@ -143,11 +143,14 @@ class Registrar:
         renew_at = loop.time() + RENEW_SECONDS
         while True:
             retry_at = loop.time() + TIMEOUT_SECONDS if self._dirty else renew_at
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(min(retry_at, renew_at)):
+            try:
+                async with asyncio.timeout_at(now := min(retry_at, renew_at)):
                     await self._wake.wait()
+                now = loop.time()
+            except TimeoutError:  # A timer may fire slightly early, so its time counts as reached.
+                now = max(now, loop.time())
             self._wake.clear()
-            if loop.time() >= renew_at:
+            if now >= renew_at:
                 renew_at = loop.time() + RENEW_SECONDS
                 try:
                     self._dirty |= dict.fromkeys(await self._renew())

@@ -281,6 +281,15 @@ def test_redis_gives_the_expected_replies(tmp_path: Path) -> None:
         asyncio.run(compare(port))
 
 
+def test_a_worker_that_cannot_start_gives_an_error_with_the_cause(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "missing"))
+
+    with pytest.raises(ErrorReply, match="cannot start a script worker: No such file"):
+        asyncio.run(run_script(scripts.Scripts()))
+
+
 def test_loadstring_names_its_chunk() -> None:
     failing = "return select(2, pcall(loadstring('error([[no]])'{})))"
 
