@@ -299,6 +299,7 @@ class MigrationDriver:
             case Pull():
                 return await self._pull(step)
             case Freeze():
+                await self._server.key_expirer.say(step.shard)
                 return await self._propose(encode(await self._freeze_or_restart(step)))
             case Restart() | Renew():
                 return await self._propose(encode(step))

@@ -14,7 +14,8 @@ the leader proposes those commands.
   after the timer fired late. A live client that could not reach the leader can renew its keys
   during that time.
 - The time of a shard with TTLs is recorded at least once a minute, because the unrecorded time is
-  lost if all replicas of the group restart.
+  lost if all replicas of the group restart. It is also recorded just before the shard is frozen for
+  a migration, because the destination knows only the recorded time.
 
 An embedded store needs no grace period, because its clients run in the same process and cannot be
 alive while it is closed. Its entries also record the wall clock, and the time for which the store
@@ -482,11 +483,11 @@ class KeyExpirer:
                 self._keys = min(self._keys * 2, KEYS_MAX)
             await asyncio.sleep(took)
 
-    async def say(self) -> None:
-        """Record the current time of every shard that has keys with a TTL."""
+    async def say(self, only: ShardId | None = None) -> None:
+        """Record the current time of every shard that has keys with a TTL, or only of one."""
         shards = [
             shard
-            for shard in self._clocks.shards
+            for shard in (self._clocks.shards if only is None else (only,))
             if (ttls := self._machine.lifetimes(shard)) is not None and ttls.first != NEVER
         ]
         if shards and self._can_advance_time:

@@ -15,7 +15,7 @@ rounds.
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 from raft.errors import RaftError
 from raft.host.replica import Replica
@@ -112,6 +112,7 @@ class TransferSource:
         machine: StoreMachine,
         feed: ConfigFeed,
         due: Callable[[], None],
+        record_time: Callable[[ShardId], Awaitable[None]],
     ) -> None:
         self.slowed = 0
         """The number of client frames delayed because a transfer was not catching up."""
@@ -120,6 +121,7 @@ class TransferSource:
         self.machine = machine
         self._feed = feed
         self._due = due
+        self._record_time = record_time
         self._paces: dict[tuple[ShardId, CopyId], TransferProgress] = {}
         self._loop = asyncio.get_running_loop()
 
@@ -167,6 +169,7 @@ class TransferSource:
         if isinstance(left, Answer) or (left and not pace.has_failed):
             return
         try:
+            await self._record_time(shard)  # The destination continues from the recorded time.
             await self.rsm.submit(encode(Freeze(shard, request.number, copy_id)))
         except RaftError as error:  # the destination retries with the current leader
             log.debug("group %d: failed to freeze shard %d: %s", machine.gid, shard, error)

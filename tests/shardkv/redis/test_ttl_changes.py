@@ -205,3 +205,19 @@ async def test_a_merge_of_siblings_keeps_a_ttl_that_was_set_just_before_it(world
     await kv.merge("k", "merged", [], if_version=version)
 
     assert await has_an_hour(world.client(0), "k")
+
+
+@story
+async def test_a_shard_migration_does_not_extend_a_ttl(world: World) -> None:
+    _, controller = clients = world.cluster.client()
+    world.opened += clients
+    await world.kv.put("k", "v", ttl=100)
+    await asyncio.sleep(30)
+    (shard,) = await world.kv.shards_of(["k"])
+    owner = (await controller.newest()).config.shards[shard]
+
+    number = await controller.move(shard, next(gid for gid in world.cluster.gids if gid != owner))
+    await asyncio.sleep(2)
+
+    assert world.cluster.quiet(number)
+    assert await world.client().ask("TTL k") == 68

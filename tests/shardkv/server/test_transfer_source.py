@@ -33,6 +33,10 @@ from tests.support.stores import S0, S1, A, B, Group, configures, put
 T = TypeVar("T")
 
 
+async def no_ttls(shard: int) -> None:
+    """Stand in for recording a shard's time. These shards have no keys with a TTL."""
+
+
 class Source:
     """Group A, which gives shard 0 to B, with what a giver needs of its replica."""
 
@@ -50,7 +54,7 @@ class Source:
         self.proposed: list[Command] = []
         self.store = self
         self.looked = 0
-        self.giver = TransferSource(self, self, self.group.machine, self, self._due)  # type: ignore[arg-type]
+        self.giver = TransferSource(self, self, self.group.machine, self, self._due, no_ttls)
 
     @property
     def reader(self) -> Any:
