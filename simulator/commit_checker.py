@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Commit, Op
+from shardkv.protocol.files import is_head
 from shardkv.statemachine import store_machine
 from shardkv.types import Answer, Code
 
@@ -71,7 +72,8 @@ def expected(
             values[write.key] = b"%d" % total
         else:
             values[write.key] = _written(write, old)
-            if len(values[write.key] or b"") > _longest():
+            extends_file = write.op is Op.APPEND and is_head(old)
+            if extends_file or len(values[write.key] or b"") > _longest():
                 return Code.VALUE_TOO_LONG, values
     return Code.OK, values
 

@@ -22,6 +22,10 @@ _BEFORE_HOME: Final = re.compile(
     rb"%b|%b\x96\xa4TREE\xc4.(?:hash|set|zset|list|stream)" % (_LEGACY_LIST, _MARK), re.DOTALL
 )
 """The start of a head, which continues with its home and its own key."""
+_SEGMENT: Final = re.compile(
+    _MARK + rb"(?:\x92\xa4NODE|(?:[\x91-\x9f]|\xdc..|\xdd....)\xa5RPUSH)", re.DOTALL
+)
+"""The start of a tree node, or of a list segment of version 0.3.0."""
 _BRANCH: Final = _MARK + b"\x92\xa4NODE\x92"
 _NAME_BYTES_MAX: Final = KEY_BYTES_MAX - len("{}/list//") - 16 - 19
 _DECODE_ERRORS: Final = (ValueError, TypeError, LookupError, msgpack.UnpackException)
@@ -107,7 +111,7 @@ def parse_head(value: bytes) -> Head | None:
 
 def parse_segment(key: bytes, value: bytes) -> tuple[bytes, int] | None:
     """Return the home and the number of a segment, or None for any other row."""
-    found = _KEY.fullmatch(key) if value.startswith(_MARK) else None
+    found = _KEY.fullmatch(key) if _SEGMENT.match(value) else None
     return None if found is None or found[2] is None else (found[1], int(found[2]))
 
 

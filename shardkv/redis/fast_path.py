@@ -10,15 +10,15 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from shardkv.client.clerk import Clerk
-from shardkv.errors import CheckFailed
+from shardkv.errors import CheckFailed, ValueTooLong
 from shardkv.limits import TTL_SECONDS_MIN
-from shardkv.protocol.files import HEAD, is_head
+from shardkv.protocol.files import HEAD
 from shardkv.protocol.kv import RowWithTtl, TtlResult
 from shardkv.redis.commands.strings import checked_value, integer, parse_expiry
 from shardkv.redis.commands.table import Call
 from shardkv.redis.counters import Counters
 from shardkv.redis.data.replies import OK, Reply
-from shardkv.redis.data.rows import A_FILE, ReadRow, Rows, store_key
+from shardkv.redis.data.rows import ReadRow, Rows, store_key
 from shardkv.redis.data.segments import MARK
 from shardkv.redis.evaluation import execute_calls, overwrites
 from shardkv.redis.value_cache import ValueCache
@@ -118,8 +118,7 @@ def _reply_from_read(
     cache: ValueCache | None = None,
 ) -> Reply:
     """Return the command's reply for a row that was just read."""
-    seen = A_FILE if is_head(data) else ReadRow(data, row.version, row.left_ms)
-    return _run_on_row(call, name, seen, clock(), cache)
+    return _run_on_row(call, name, ReadRow(data, row.version, row.left_ms), clock(), cache)
 
 
 def _reply_from_cache(
@@ -173,10 +172,19 @@ def _begin_write(
             return None
         unit = b"EX" if call.name == "expire" else b"PX"
         ttl = parse_expiry(unit, args[1], now, call.name) - now
-        # Unlike `Clerk.expire`, an empty append changes the version. A transaction that has read
-        # the old TTL, such as a `RENAME` on another gateway, therefore conflicts with it.
-        return _task(_write_if_exists(kv, Append(name, b"", None, max(ttl, TTL_SECONDS_MIN))), int)
+        return _task(_expire(kv, name, max(ttl, TTL_SECONDS_MIN)), int)
     return None
+
+
+async def _expire(kv: Clerk, name: bytes, ttl: float) -> bool:
+    """Set a TTL with an empty append, which unlike `Clerk.expire` changes the version.
+
+    A transaction that has read the old TTL, such as a `RENAME` on another gateway, then conflicts.
+    """
+    try:
+        return await _write_if_exists(kv, Append(name, b"", None, ttl))
+    except ValueTooLong:  # The key holds a file, to which nothing can be appended.
+        return await kv.expire(name, ttl)
 
 
 async def _write_if_exists(kv: Clerk, write: Written) -> bool:

@@ -12,7 +12,7 @@ from shardkv.file_errors import IsAFile
 from shardkv.limits import MIB
 from shardkv.redis.data.pubsub_messages import MESSAGES, channel_of
 from shardkv.redis.data.replies import ErrorReply
-from shardkv.redis.data.rows import A_FILE, LISTINGS, ReadRow
+from shardkv.redis.data.rows import LISTINGS, ReadRow
 from shardkv.redis.data.segments import is_immutable
 from shardkv.redis.data.values import Segment
 from shardkv.redis.transaction import extra_seconds
@@ -128,7 +128,7 @@ class RowReader:
         try:
             row = await self._kv.get_with_ttl(name, timeout=retry_policy.left)
         except IsAFile:
-            return A_FILE
+            return ReadRow(*await asyncio.shield(self._kv.start_get(name)))
         self._cache.large.note(name, row.value)
         ttl_ms = None if row.remaining is None else round(row.remaining * 1000)
         if known is not None and known.version == row.version:

@@ -12,7 +12,7 @@ import msgpack
 
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import Encoded, ErrorReply, encode
-from shardkv.redis.data.rows import A_FILE, ReadRow, RunResult
+from shardkv.redis.data.rows import ReadRow, RunResult
 from shardkv.transactions import Version
 from shardkv.types import KEEP, Append, Delete, Keep, Put
 
@@ -70,11 +70,11 @@ def decode_rows(data: bytes) -> dict[bytes, ReadRow]:
 
 
 def _plain_rows(rows: Mapping[bytes, ReadRow]) -> dict[bytes, Any]:
-    return {name: None if row is A_FILE else row[:3] for name, row in rows.items()}
+    return {name: row[:3] for name, row in rows.items()}
 
 
 def _read_rows(rows: Mapping[bytes, Any]) -> dict[bytes, ReadRow]:
-    return {name: A_FILE if row is None else ReadRow(*row) for name, row in rows.items()}
+    return {name: ReadRow(*row) for name, row in rows.items()}
 
 
 def encode_result(ran: RunResult) -> bytes:

@@ -12,7 +12,8 @@ from typing import Final
 
 from shardkv.redis.commands.arguments import Args, check_steps
 from shardkv.redis.data.replies import OK, ErrorReply, Reply
-from shardkv.redis.data.rows import WRONG_TYPE, Rows
+from shardkv.redis.data.rows import Rows
+from shardkv.redis.data.structures import WRONG_TYPE
 from shardkv.types import KEEP
 
 REGISTERS: Final = 1 << 14

@@ -23,8 +23,8 @@ from shardkv.redis.commands.sets import without
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Pairs, Reply
 from shardkv.redis.data.replies import number as shown
-from shardkv.redis.data.rows import WRONG_TYPE, Rows
-from shardkv.redis.data.structures import Set, SortedSet
+from shardkv.redis.data.rows import Rows
+from shardkv.redis.data.structures import WRONG_TYPE, Set, SortedSet
 
 Found: TypeAlias = list[tuple[bytes, float]]
 """Members with their scores, in reply order."""

@@ -7,8 +7,8 @@ from typing import Any, Final
 from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, integer, number
 from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import ErrorReply, Reply
-from shardkv.redis.data.rows import WRONG_TYPE, Rows
-from shardkv.redis.data.structures import Hash, Set, SortedSet
+from shardkv.redis.data.rows import Rows
+from shardkv.redis.data.structures import WRONG_TYPE, Hash, Set, SortedSet
 
 LOOKUPS_MAX: Final = 100_000
 """Maximum number of values that one command may look up with `BY` and `GET`."""

@@ -32,10 +32,11 @@ from shardkv.redis.data.read_ahead import leaves_ahead
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.segment_writes import SegmentWrites
 from shardkv.redis.data.segments import homes_of, is_segment_key, parse_segment_key, segment_key
-from shardkv.redis.data.structures import CHANGED, Value
+from shardkv.redis.data.structures import CHANGED, WRONG_TYPE, Value
 from shardkv.redis.data.tree import Node
 from shardkv.redis.data.values import (
     CorruptValue,
+    File,
     Segment,
     decode_value,
     inline_write,
@@ -48,8 +49,6 @@ from shardkv.util.text import quoted
 
 V = TypeVar("V", bound=Value)
 
-# Wire format: Redis clients match this text.
-WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 DATABASES: Final = 16
 LISTINGS: Final = b"\0\xfflisting"
 """Prefix of the pseudo-keys that hold the results of `KEYS` and similar commands."""
@@ -97,8 +96,6 @@ class ReadRow(NamedTuple):
 
 
 UNREAD: Final = ReadRow(None, None, None)
-A_FILE: Final = ReadRow(b"", None, None)
-"""Placeholder for a file. No command operates on files, so their content is never read."""
 Loader: TypeAlias = Callable[[Sequence[bytes]], object]
 """Adds the rows of these store keys to the read set. A key that it leaves out ends the run."""
 
@@ -227,7 +224,7 @@ class Rows:
 
         Raises:
             RowNotLoaded: The key has not been read.
-            ErrorReply: The key holds a file or is reserved.
+            ErrorReply: The key is reserved.
         """
         name = store_key(key, self.db if db is None else db)
         self._touched[name] = None
@@ -239,8 +236,6 @@ class Rows:
         if seen is None or seen.version is None:
             self.require((name,))
             seen = self._seen[name]
-        if seen is A_FILE:
-            raise ErrorReply(WRONG_TYPE)
         kept: CachedRow | None = None
         if seen.data is not None:
             # The store reports 0 for a key whose expiry it has postponed, as after an election.
@@ -366,6 +361,9 @@ class Rows:
 
         `ends` is its expiry time, `KEEP` to keep the current one, or None for no TTL. A time that
         has passed deletes the key.
+
+        Raises:
+            ErrorReply: The key is reserved, or the value is a file.
         """
         name = store_key(key, self.db if db is None else db)
         if isinstance(ends, Keep):
@@ -373,6 +371,8 @@ class Rows:
             self._kept[name] = before._replace(value=value) if before else CachedRow(value, None)
         else:
             is_past = ends is not None and ends <= self.now
+            if isinstance(value, File) and not is_past:
+                raise ErrorReply(WRONG_TYPE)
             self._kept[name] = None if is_past else CachedRow(value, ends)
         self._changed[name] = None
 

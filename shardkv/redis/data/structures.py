@@ -17,6 +17,8 @@ Effect: TypeAlias = tuple[Any, ...]
 """A verb and its arguments. Strings are bytes, and numbers are int or float."""
 Verb: TypeAlias = Callable[[Any, Sequence[Any]], None]
 
+# Wire format: Redis clients match this text.
+WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
 CHANGED: Final = "ERR this value was changed by another program"
 ROOM_BYTES: Final = 1024
 """A stored value may always grow to this size before compaction is considered."""

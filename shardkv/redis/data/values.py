@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Final
 import msgpack
 
 from shardkv.limits import KIB, VALUE_BYTES_MAX
+from shardkv.protocol.files import HEAD as FILE_HEAD
 from shardkv.redis.data import legacy_lists
 from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import ErrorReply
@@ -32,6 +33,7 @@ from shardkv.redis.data.stream import Stream
 from shardkv.redis.data.structures import (
     CHANGED,
     ROOM_BYTES,
+    WRONG_TYPE,
     Effect,
     Hash,
     Set,
@@ -70,6 +72,26 @@ class CorruptValue(Value):
 
     def as_effects(self) -> Iterator[Effect]:
         raise ErrorReply(CHANGED)
+
+
+class File(Value):
+    """The head of a file. Commands see it as a key of a type of its own, and may delete it.
+
+    It cannot be written: the store rejects that, because a file's chunks belong to one key.
+    """
+
+    kind = b"file"
+    verbs: ClassVar[Mapping[str, Verb]] = {}
+
+    def __init__(self, data: bytes | None = None) -> None:
+        super().__init__()
+        self.data = data
+
+    def __len__(self) -> int:
+        return 1
+
+    def as_effects(self) -> Iterator[Effect]:
+        raise ErrorReply(WRONG_TYPE)
 
 
 class Segment(Value):
@@ -118,7 +140,7 @@ def encode_head(value: Value) -> bytes:
 def decode_value(data: bytes) -> Any:
     """Decode a stored value into bytes for a string, or a `Value` for any other type."""
     if not data.startswith(MARK):
-        return data
+        return File(data) if data.startswith(FILE_HEAD) else data
     try:
         value = _decode_collection(data)
         # Commits write and delete the home, so it must not be a key that holds other data.
