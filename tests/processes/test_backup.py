@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 import shutil
+import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -262,6 +263,7 @@ def test_a_backup_that_is_cut_off_leaves_nothing_to_mistake(
     )
     try:
         wait_for(lambda: list(tmp_path.glob("b.partial/*.rows")), "its first file")
+        process.send_signal(signal.SIGSTOP)  # Otherwise it could finish before the second starts.
         refused(cluster.cli("backup", str(tmp_path / "b")), 5, "another process")
     finally:
         process.kill()
