@@ -227,6 +227,14 @@ class RaftInvariants:
         after._committed_in = self._committed_in[: at + 1]
         return after, Index(at)
 
+    def restored(self, last: EntryId) -> None:
+        """Start checking a group that is restored from a snapshot that ends at `last`.
+
+        No log of the restored group holds an entry up to `last`, so placeholders stand in for them.
+        """
+        self._canonical += [(last.term, (EntryKind.EMPTY, b""))] * last.index
+        self._committed_in += [last.term] * last.index
+
     def memberships(self) -> list[Membership]:
         """Return the membership of every replica, using the last known one for stopped replicas.
 

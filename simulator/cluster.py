@@ -174,8 +174,14 @@ class SimCluster:
         uuid = self.uuids[gid] = GroupUuid(self._rng.randbytes(16))
         founder = self.nodes[names[0]]
         await founder.found(gid, uuid, self._rng.getrandbits(63))
-        assert founder.host is not None
-        replica = founder.host.replicas[gid]
+        await self.add_members(gid)
+
+    async def add_members(self, gid: GroupId) -> None:
+        """Add the other voters and the learners to a group that runs only on its first node."""
+        names = self.placement[gid]
+        host = self.nodes[names[0]].host
+        assert host is not None
+        replica = host.replicas[gid]
         async with asyncio.timeout(GROWTH_SECONDS):
             if names[1:]:
                 await self._fill(replica, names[1:], promote=True)

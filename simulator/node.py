@@ -6,7 +6,8 @@ pause it and give it its own clock (`labrpc/sim/loop.py`).
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
+from contextlib import asynccontextmanager
 from random import Random
 from typing import Any, Final, Protocol
 
@@ -24,7 +25,7 @@ from raft.host.host import CompactionConfig, Host
 from raft.host.replica import Replica
 from raft.host.sender import FrameSender
 from raft.host.tracing import EntryTracer
-from raft.ports import StateMachine
+from raft.ports import Disk, StateMachine
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import NodeAddresses
 from shardkv.datadir.disk_space import UNLIMITED, DiskSpace, DiskUsage
@@ -218,15 +219,30 @@ class SimNode:
         if error is not None and not isinstance(error, DiskFailed) and not self.refused:
             raise error
 
-    async def _start(self) -> None:
-        cluster = self._cluster
-        rng = cluster.chance.rng(f"node/{self.name}/{self.lives}")
+    async def _open_log_store(self) -> LogStore:
         log_disk = self.drive.disk(LOG)
         slots = (self.drive.slot(PROMISES[0]), self.drive.slot(PROMISES[1]))
         identity = NodeIdentity(CLUSTER, self.name)
         opening = LogStore.open if self._created else LogStore.create
-        self._log_store = await opening(log_disk, slots, identity)
+        log_store = await opening(log_disk, slots, identity)
         self._created = True
+        return log_store
+
+    @asynccontextmanager
+    async def open_databases(self) -> AsyncIterator[tuple[LogStore, Disk]]:
+        """Open the log store and the data disk of a stopped node, as an offline command does."""
+        assert not self.alive, f"{self.name} is still running"
+        log_store = await self._open_log_store()
+        try:
+            yield log_store, self.drive.disk(DATA)
+        finally:
+            await log_store.close()
+            self.drive.end_process()
+
+    async def _start(self) -> None:
+        cluster = self._cluster
+        rng = cluster.chance.rng(f"node/{self.name}/{self.lives}")
+        self._log_store = await self._open_log_store()
         transport = self.transport = cluster.network.transport(self.address)
         codec = FrameCodec(CLUSTER, self.name, self.address)
         touched: dict[GroupId, None] = {}
@@ -291,8 +307,7 @@ class SimNode:
             await assembly.retire(gid)
 
         boot = rng.getrandbits(62)
-        admin = AdminService(lambda: self._node_status(boot), boot, host, assembly, rng)
-        admin.serve(transport)
+        self.serve_admin(boot, rng)
         space = self.disk_space
         space.start()
         maintenance = Maintenance(
@@ -315,6 +330,12 @@ class SimNode:
         self.healer.start()
         removal.start()
         self._closers = [self.healer.close, removal.close, maintenance.verifier.close, space.close]
+
+    def serve_admin(self, boot: int, rng: Random) -> None:
+        """Serve the admin RPCs until this process ends, replacing any earlier handlers."""
+        assert self.host is not None and self.assembly is not None and self.transport is not None
+        admin = AdminService(lambda: self._node_status(boot), boot, self.host, self.assembly, rng)
+        admin.serve(self.transport)
 
     def _is_new(self, host: Host) -> bool:
         self._new = self._new and not host.replicas

@@ -37,7 +37,7 @@ installed.
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
 from hashlib import blake2b
@@ -84,11 +84,14 @@ from shardkv.statemachine.phases import SERVES, Phase
 from shardkv.statemachine.rows import (
     CHANGES,
     DATA,
+    RECORDS,
     SESSIONS,
     ShardRecord,
     after_prefix,
+    decode_record,
     decode_row,
     prefix_of,
+    record_shard,
     row_version,
 )
 from shardkv.statemachine.store_machine import StoreMachine
@@ -204,6 +207,41 @@ class StoreInvariants:
     def leaving(self) -> int:
         """Return the number of shards that no group currently serves."""
         return self._serving.count(None)
+
+    # Restore from a backup
+
+    def inherit(self, old: "StoreInvariants", cut: Mapping[GroupId, Index]) -> None:
+        """Take over the history that a cluster restored from a backup of `old` must respect.
+
+        It must not reuse any version (C11) or session number (S4) of the old cluster, and it must
+        deduplicate the idempotency keys that are in the backup (C3, C5).
+
+        Args:
+            cut: The last entry of each group in the backup. Any other group had left before.
+        """
+        self._counters = list(old._counters)
+        self._ages = old._ages.copy()
+        for key, timeline in old._keys.items():
+            self._key(key).given.update(timeline.given)
+        for name, (answer, gid, index) in old._by_name.items():
+            if index <= cut.get(gid, index):
+                self._by_name[name] = (answer, gid, index)
+                self._named_at[name] = old._named_at[name]
+
+    def restored(self, gid: GroupId, index: Index, config: ShardConfig, rows: Reader) -> None:
+        """Start checking a group that is restored with `rows`, its state as of entry `index`."""
+        self._groups[gid] = TrackedGroup(number=config.number)
+        self._configs[config.number] = config
+        self.waits.moved_on(gid, config.number, ())
+        for record_key, raw in rows.range(*RECORDS):
+            shard, record = record_shard(record_key), decode_record(record_key, raw)
+            if record.phase is not Phase.SERVING:
+                continue
+            self._serving[shard] = gid
+            self._taken[shard].append((record.taken, gid))
+            base = prefix_of(shard, record.generation) + DATA
+            for row_key, row in rows.range(base, after_prefix(base)):
+                self._leads(gid, index, row_key[len(base) :], _read(row_key, row), None)
 
     # Applied commands
 

@@ -1,0 +1,144 @@
+"""Back up one simulated cluster and restore the backup into another, in virtual time.
+
+The backup and the restored replicas come from the production code. This module replaces only the
+parts of `shardkv restore` that need real directories, and adds the other voters as `SimCluster`
+does for a new group.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from typing import Final
+
+from labrpc.transport import Address
+from raft.disk.log_store import ReplicaRecord
+from raft.ports import Rows
+from raft.types import EntryId, GroupId, GroupUuid, Index, Member, Term
+from shardctrler.machine import rewrite_restored_rows
+from shardctrler.types import CONTROLLER, GroupInfo, GroupMember, NodeAddresses, ShardConfig
+from shardkv.backup.create import BackupCreator, ConsistentCut
+from shardkv.backup.restore import (
+    BOOTSTRAP_NODE,
+    GroupBootstrap,
+    create_first_replica,
+    rewrite_group,
+)
+from shardkv.util.backoff import RateLimit
+from simulator.cluster import SimCluster
+
+TIMEOUT_SECONDS: Final = 30.0
+
+
+class _MemorySink:
+    """A `ChunkSink` that keeps each group's chunks in memory."""
+
+    def __init__(self) -> None:
+        self.chunks: dict[GroupId, list[bytes]] = {}
+
+    def begin(self, gid: GroupId) -> None:
+        self.chunks[gid] = []
+
+    def add(self, gid: GroupId, chunk: bytes) -> None:
+        self.chunks[gid].append(chunk)
+
+    def end(self, gid: GroupId) -> None:
+        assert self.chunks[gid], f"the snapshot of group {gid} has no chunks"
+
+
+async def restore_backup(old: SimCluster, new: SimCluster) -> None:
+    """Back up `old`, stop its nodes, and start `new` from the backup.
+
+    On return, every group of `new` has all its voters, and the controller lists them. The invariant
+    checkers of `new` continue from the restored state. The caller closes its own clients of `old`.
+
+    Args:
+        old: A running cluster in which every group has joined.
+        new: A cluster with the same groups and number of shards that has never been started.
+    """
+    assert not any(node.lives for node in new.nodes.values()), "the new cluster was already started"
+    assert new.nshards == old.nshards, "the clusters have different numbers of shards"
+    sink = _MemorySink()
+    cut = await _take_backup(old, sink)
+    assert cut.sources.keys() == new.placement.keys(), "the clusters have different groups"
+    for node in old.nodes.values():
+        node.kill()
+    indexes = {gid: Index(source.opened.index) for gid, source in cut.sources.items()}
+    new.oracle.inherit(old.oracle, indexes)
+    config = await _create_first_replicas(new, cut, sink.chunks)
+    async with asyncio.timeout(TIMEOUT_SECONDS):
+        for node in new.nodes.values():
+            await node.start()
+        await asyncio.gather(*[new.add_members(gid) for gid in new.placement])
+        while not (new.quiet(config.number) and _is_registered(new)):  # noqa: ASYNC110 - no event
+            await asyncio.sleep(0.02)
+
+
+async def _take_backup(cluster: SimCluster, sink: _MemorySink) -> ConsistentCut:
+    # `BackupCreator` needs every node's status, which only nodes with self-healing serve already.
+    if cluster.heal is None:
+        for node in cluster.nodes.values():
+            if node.running and node.host is not None:
+                node.serve_admin(node.host.boot, cluster.chance.rng(f"admin/{node.name}"))
+    transport = cluster.network.transport(Address("backup"))
+    clerk, controller = cluster.client()
+    try:
+        creator = BackupCreator(transport, controller, RateLimit(1e9), lambda _: None)
+        return await creator.take(sink, settle_seconds=TIMEOUT_SECONDS)
+    finally:
+        await clerk.close()
+        await controller.close()
+        await transport.close()
+
+
+async def _create_first_replicas(
+    cluster: SimCluster, cut: ConsistentCut, chunks: Mapping[GroupId, list[bytes]]
+) -> ShardConfig:
+    """Write each group to the drive of its first node, and return the new configuration."""
+    rng = cluster.chance.rng(f"restore/{cut.number}")
+    first_nodes = {gid: cluster.nodes[names[0]] for gid, names in cluster.placement.items()}
+    cluster.uuids = {gid: GroupUuid(rng.randbytes(16)) for gid in first_nodes}
+    groups = {
+        gid: GroupInfo(cluster.uuids[gid], (GroupMember(node.name, node.address),))
+        for gid, node in first_nodes.items()
+        if gid != CONTROLLER
+    }
+    addresses = {
+        node.name: NodeAddresses(node.address, node.address) for node in cluster.nodes.values()
+    }
+    config: ShardConfig | None = None
+    # The controller comes first, because its newest configuration goes into every group's rows.
+    for gid in (CONTROLLER, *groups):
+        node, opened = first_nodes[gid], cut.sources[gid].opened
+        last = EntryId(Index(opened.index), Term(opened.term))
+        term = Term(max(opened.newest_term, opened.term) + 1)
+        bootstrap = GroupBootstrap(
+            ReplicaRecord(gid, cluster.uuids[gid], BOOTSTRAP_NODE, rng.getrandbits(63)),
+            Member(BOOTSTRAP_NODE, node.name, node.address),
+        )
+
+        def rewrite(rows: Rows, gid: GroupId = gid, index: Index = last.index) -> None:
+            nonlocal config
+            if gid == CONTROLLER:
+                config = rewrite_restored_rows(rows, groups, addresses)
+            else:
+                assert config is not None
+                rewrite_group(rows, config)
+                cluster.oracle.restored(gid, index, config, rows)
+
+        cluster.watchers[gid].restored(last)
+        node.made[gid] = None
+        async with node.open_databases() as (log_store, data_disk):
+            await create_first_replica(
+                log_store, data_disk, bootstrap, last, term, chunks[gid], rewrite
+            )
+    assert config is not None
+    return config
+
+
+def _is_registered(cluster: SimCluster) -> bool:
+    """Return whether every node has a view of the directory that lists all voters of all groups."""
+    views = [node.assembly.feed.view for node in cluster.nodes.values() if node.assembly]
+    return all(
+        view is not None and len(view.directory.members(gid)) == len(cluster.placement[gid])
+        for view in views
+        for gid in cluster.gids
+    )
