@@ -110,9 +110,9 @@ def decode_head(value: bytes) -> Head:
 
 
 def decode_record(value: bytes) -> Record:
-    """Decode a record. Raise `FileDamaged` if it is invalid."""
-    _, key, chunks = _fields(value, 3)
-    if type(key) is not bytes or type(chunks) is not int:
+    """Decode a record. Raise `FileDamaged` if it is invalid or has an unknown format."""
+    form, key, chunks = _fields(value, 3)
+    if form != _FORMAT or type(key) is not bytes or type(chunks) is not int:
         raise FileDamaged("the value is not a valid file record")
     return Record(key, chunks)
 

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import Any
 
+import msgpack
 import pytest
 
 from raft.types import GroupId
@@ -19,7 +20,7 @@ from shardkv.errors import CheckFailed, OutcomeUnknown, VersionMismatch
 from shardkv.file_errors import FileIsThere, FileNotWritten, FileReplaced, NoSuchFile, NotAFile
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector
-from shardkv.protocol.files import HIDDEN, RECORDS
+from shardkv.protocol.files import HIDDEN, RECORDS, chunk_key, record_key
 from shardkv.types import Version
 from tests.support.one_node import OneNode, in_virtual_time, one_node
 
@@ -487,3 +488,21 @@ async def test_a_reader_renews_a_deleted_file_without_making_it_permanent(
             await idle.read()
         await reader.close()
         await idle.close()
+
+
+@pytest.mark.parametrize(
+    "value",
+    [b"text", msgpack.packb((2, b"f", 1)), msgpack.packb(("user", b"f", 1))],
+    ids=["text", "newer format", "another array"],
+)
+@in_virtual_time
+async def test_the_collector_ignores_a_value_that_is_not_a_record(value: bytes) -> None:
+    async with one_node(1) as node:
+        store, keys = Store(node), [record_key("0" * 32), chunk_key("0" * 32, 0)]
+        versions = await node.kv.put_many(dict.fromkeys(keys, value))
+
+        await store.collect()
+        await store.collector.clean()
+
+        assert [await node.kv.get_row(key) for key in keys] == [(value, versions[k]) for k in keys]
+        assert await store.expiring(keys) == [False, False]
