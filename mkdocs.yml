@@ -73,6 +73,7 @@ nav:
       - design/membership.md
       - design/recovery.md
       - design/interfaces.md
+      - design/deletions.md
       - optimizations.md
       - testing.md
   - MIT 6.5840 labs:

@@ -130,6 +130,19 @@ def test_a_name_is_free_again_after_a_day_and_its_rows_go() -> None:
     assert names(group) == (1, 2)
 
 
+def test_expiry_spares_a_record_that_is_a_millisecond_younger() -> None:
+    group = serving()
+    session, other = group.open(), group.open()
+    group.apply(named(append(session, 1, b"k", b"x"), 1))
+    pass_time(group, 1)
+    assert group.apply(named(append(session, 2, b"k", b"y"), 2)) == ok(2)
+
+    pass_time(group, KEEP_MS - 1)
+
+    assert names(group) == (1, 2)
+    assert group.apply(named(append(other, 1, b"k", b"y"), 2)) == ok(2)
+
+
 def test_old_names_go_in_slices_and_are_not_known_meanwhile() -> None:
     group = serving()
     session = group.open()

@@ -1,0 +1,203 @@
+"""Scorecard rows for the proofs of ownership in `docs/design/deletions.md`, and for the keepalives
+that stop a leader from aborting a live client's transaction.
+"""
+
+from collections.abc import Iterator
+
+from tests.scorecard.edits import Edit
+from tests.scorecard.trials import Row, tests
+
+BYSTANDERS = "shardkv/test_deletions.py::test_"
+RETENTION = "shardkv/backup/test_retention.py::test_"
+SLOW_LINKS = "simulation/test_slow_links.py::test_"
+LARGE_VALUES = "raft/disk/test_large_values.py::test_"
+DATA_STORE = "raft/disk/test_data_store.py::test_"
+
+_ROWS = (
+    (
+        "N01", "the file collector takes any array of three fields for a record",
+        "shardkv/node/test_file_delete_races.py::test_"
+        "the_collector_ignores_a_value_that_is_not_a_record",
+        Edit("shardkv.protocol.files", "form != _FORMAT or ", ""),
+    ),
+    (
+        "N02", "the end of a lease deletes a key that another client overwrote",
+        BYSTANDERS + "the_end_of_a_lease_spares_a_key_that_another_client_overwrote",
+        Edit("shardkv.client.recipes.leases", "if_version=version, timeout=s", "timeout=s"),
+    ),
+    (
+        "N03", "releasing a lock deletes a claim key that another client overwrote",
+        BYSTANDERS + "releasing_a_lock_spares_a_claim_key_that_another_client_overwrote",
+        Edit("shardkv.client.recipes.locks", "delete(key, if_version=token,", "delete(key,"),
+    ),
+    (
+        "N04", "deleting a head deletes the segments of another collection that it refers to",
+        "shardkv/redis/test_large_key_permissions.py::test_"
+        "a_head_that_names_the_home_of_another_collection_cannot_damage_it",
+        Edit("shardkv.redis.data.rows", "changed.items() if name not in foreign]",
+             "changed.items()]"),
+    ),
+    (
+        "N05", "the collector deletes a segment that was overwritten after it was verified",
+        "shardkv/redis/test_segment_ownership.py::test_"
+        "a_segment_that_is_overwritten_between_two_looks_is_kept",
+        Edit("shardkv.redis.segment_gc", "delete(name, if_version=version)", "delete(name)"),
+    ),
+    (
+        "N06", "all gateways use the same keys for their subscriber registrations",
+        BYSTANDERS + "a_gateway_deletes_only_its_own_subscriber_registrations",
+        Edit("shardkv.redis.subscriber_counts", "self._rng.getrandbits(64)", "0"),
+    ),
+    (
+        "N07", "a session expires although it was used after it was found idle",
+        "raft/test_sessions.py::test_only_a_session_that_stayed_idle_is_dropped",
+        Edit("raft.host.sessions", "state.last != idle_since", "False"),
+    ),
+    (
+        "N08", "an idempotency record is deleted before it expires",
+        "shardkv/statemachine/test_idempotency.py::test_"
+        "expiry_spares_a_record_that_is_a_millisecond_younger",
+        Edit("shardkv.statemachine.idempotency", "(age - KEEP_MS + 1)", "(age - KEEP_MS + 2)"),
+    ),
+    (
+        "N09", "an idle log is trimmed before the data is flushed",
+        "raft/test_log_trimming.py::test_"
+        "every_replica_trims_an_idle_log_and_loses_nothing_in_a_crash",
+        Edit("raft.host.log_trimming", "await self._flush()", "pass"),
+    ),
+    (
+        "N10", "the live rows of a replica are deleted as snapshot garbage",
+        DATA_STORE + "garbage_is_deleted_in_bounded_slices_and_nothing_else",
+        Edit("raft.disk.data_store", "lo = number + 1", "lo = number"),
+    ),
+    (
+        "N11", "the rows of a group are deleted although the node still has its replica",
+        DATA_STORE + "rows_of_a_dropped_replica_go_in_slices_its_progress_last",
+        Edit("raft.disk.data_store", "if gid in held:", "if False:"),
+    ),
+    (
+        "N12", "a large-value file is deleted before the delete of its row is durable",
+        LARGE_VALUES + "a_file_stays_while_a_crash_could_bring_its_row_back",
+        Edit("raft.disk.large_values", "self._dead.append(number)", "self._remove([number])"),
+    ),
+    (
+        "N13", "startup treats referenced large-value files as orphans",
+        LARGE_VALUES + "no_file_is_deleted_because_the_index_cannot_be_read",
+        Edit("raft.disk.large_values", "sorted(found - needed)", "sorted(found)"),
+    ),
+    (
+        "N14", "the WAL stays truncated although a torn write did not explain its corruption",
+        "raft/disk/test_torn_log.py::test_"
+        "a_cut_that_did_not_help_is_undone_without_touching_the_rest",
+        Edit("raft.disk.leveldb_files", "_put_back(newest, end, whole[end:])", "pass"),
+    ),
+    (
+        "N15", "a replica is reported as removed before its removal is committed",
+        "shardkv/node/test_admin_service.py::test_only_what_is_committed_says_who_is_a_member",
+        Edit("shardkv.node.admin_service", "= replica.core.log.membership_at(replica.core.commit)",
+             "= replica.core.membership"),
+    ),
+    (
+        "N16", "a new replica is deleted in place of its removed predecessor",
+        "shardkv/node/test_replica_removal.py::test_"
+        "a_replica_that_came_while_its_predecessor_was_asked_about_stays",
+        Edit("shardkv.node.replica_removal", " and self._host.replicas.get(gid) is replica", ""),
+    ),
+    (
+        "N17", "retention deletes the backups of other clusters",
+        RETENTION + "nothing_else_is_deleted",
+        Edit("shardkv.backup.retention", "(own.cluster, ", "(manifest.cluster, "),
+    ),
+    (
+        "N18", "retention deletes manual and renamed backups",
+        RETENTION + "nothing_else_is_deleted",
+        Edit("shardkv.backup.retention", "cluster, path.stem)", "cluster, manifest.rotated_as)"),
+    ),
+    (
+        "N19", "retention deletes a backup to which a file was added",
+        RETENTION + "nothing_else_is_deleted",
+        Edit("shardkv.backup.retention", "_check_no_other_files(path, manifest)", "pass"),
+    ),
+    (
+        "N20", "a backup clears unrelated files from its temporary directory",
+        RETENTION + "a_backup_never_clears_files_that_are_not_its_leftovers",
+        Edit("shardkv.backup.files", "if name not in (LOCK, manifests.NAME) and", "if False and"),
+    ),
+    (
+        "N21", "a backup clears a complete backup that has the name of its temporary directory",
+        RETENTION + "a_backup_never_clears_files_that_are_not_its_leftovers",
+        Edit("shardkv.backup.files", "if manifests.NAME in names and", "if False and"),
+    ),
+    (
+        "N22", "a restore clears any directory that has the name of its temporary directory",
+        BYSTANDERS + "a_restore_clears_its_temporary_directory_only_if_it_has_the_marker",
+        Edit("shardkv.backup.restore", "not (aside / RESTORING).exists()", "False"),
+    ),
+    (
+        "N23", "an export replaces a file that appeared while it was running",
+        "shardkv/cli/test_export.py::test_a_file_that_appears_meanwhile_is_not_replaced",
+        Edit("shardkv.cli.export_command", "self._rename_into_place(here)",
+             "os.rename(self._partial, NAME, src_dir_fd=here, dst_dir_fd=here)"),
+    ),
+    (
+        "N24", "all outputs in a directory share one temporary file",
+        BYSTANDERS + "a_failed_output_spares_the_temporary_file_of_another_one",
+        Edit("shardkv.util.output_files", "PARTIAL + secrets.token_hex(6)", "PARTIAL"),
+    ),
+    (
+        "N25", "dropping old tokens keeps an expired token instead of the valid one",
+        "shardkv/admin/test_lockouts.py::test_dropping_old_tokens_keeps_the_newest_valid_one",
+        Edit("shardkv.admin.users", "user.tokens) if not one.is_expired(now))", "user.tokens))"),
+    ),
+    (
+        "N26", "a failed user change deletes a token file that it did not create",
+        BYSTANDERS + "a_failed_user_change_spares_a_token_file_that_it_did_not_create",
+        Edit("shardkv.cli.users", "for one in made:", "for one in [file]:"),
+    ),
+    (
+        "N27", "a node is created in a directory that contains other files",
+        "shardkv/datadir/test_node_directory.py::test_it_is_never_made_over_something",
+        Edit("shardkv.datadir.node_directory",
+             "if directory.exists() and any(directory.iterdir()):", "if False:"),
+    ),
+    (
+        "N28", "the temporary directory of a new node has a name that others may use",
+        BYSTANDERS + "creating_a_node_spares_the_directories_beside_it",
+        Edit("shardkv.datadir.node_directory", '= ".shardkv-making"', '= ".tmp"'),
+    ),
+    (
+        "N29", "log rotation overwrites a file beyond the configured number",
+        BYSTANDERS + "log_rotation_replaces_only_the_configured_number_of_files",
+        Edit("shardkv.process.log_writer", "range(self._files, 0,", "range(self._files + 1, 0,"),
+    ),
+    (
+        "N30", "the demo deletes the directory that was passed to `--keep`",
+        BYSTANDERS + "the_demo_deletes_only_a_directory_that_it_created",
+        Edit("shardkv.cli.demo", "stays = keep is not None or (", "stays = ("),
+    ),
+    (
+        "N31", "a test cluster accepts a directory that is not empty",
+        BYSTANDERS + "a_test_cluster_rejects_a_directory_that_is_in_use_and_leaves_it",
+        Edit("shardkv.testing", "if any(self._directory.iterdir()):", "if False:"),
+    ),
+    (
+        "N32", "a client sends no keepalives for a slow transaction",
+        SLOW_LINKS + "a_group_keeps_its_part_while_the_client_sends_to_another",
+        Edit("shardkv.client.txn.keepalive", "engine.start(prepare, SEND_SECONDS)", "pass"),
+    ),
+    (
+        "N33", "a stuck client sends keepalives forever",
+        SLOW_LINKS + "a_client_that_is_stuck_on_one_group_stops_keeping_its_locks_in_the_other",
+        Edit("shardkv.client.txn.keepalive", "self._loop.time() >= self._until or ", ""),
+    ),
+    (
+        "N34", "the checks of a keepalive can pass",
+        SLOW_LINKS + "a_keepalive_requires_a_key_to_be_both_absent_and_present",
+        Edit("shardkv.client.txn.keepalive", "key, None))", "key, 0))"),
+    ),
+)  # fmt: skip
+
+
+def rows() -> Iterator[Row]:
+    for id_, what, test, edit in _ROWS:
+        yield Row(id_, what, edit, ("test",), tests(f"tests/{test}"))
