@@ -235,6 +235,7 @@ class SimFront:
         directory: Path,
         table: UserTable = OPEN,
         warnings: Warnings = no_warnings,
+        seed: int = 1,
         **settings: Any,
     ) -> None:
         loop = asyncio.get_running_loop()
@@ -275,7 +276,7 @@ class SimFront:
             warnings=warnings,
         )
         local = node.assembly.local_reads()
-        clerk = NodeClerk(node.transport, node.assembly.client, rng=Random(1), local=local)
+        clerk = NodeClerk(node.transport, node.assembly.client, rng=Random(seed), local=local)
         self._runs = RunningNode(starting, clerk, node.host, node.assembly)
         self.front.run(self._runs)
         self.http = HttpClient(self.front.app)

@@ -67,8 +67,8 @@ class Connections:
 class Judged:
     """A simulated cluster whose nodes all have one table of users."""
 
-    def __init__(self, cluster: SimCluster, keeper: Authenticator) -> None:
-        self.cluster, self.keeper = cluster, keeper
+    def __init__(self, cluster: SimCluster, keeper: Authenticator, seed: int = 0) -> None:
+        self.cluster, self.keeper, self._seed = cluster, keeper, seed
         self.closing = AsyncExitStack()
         self.ops, self.controller = cluster.client()
         """Who may do everything."""
@@ -92,7 +92,7 @@ class Judged:
 
     def clerk(self, user: User, version: int = 2) -> Clerk:
         transport = cast(Transport, self.connections(user, version))
-        rng = Random(self._programs)
+        rng = Random(1000 * self._seed + self._programs)
         controller = ControllerClient(transport, self.cluster.controllers, rng)
         clerk = Clerk(transport, controller, rng=rng)
         self.closing.push_async_callback(controller.close)

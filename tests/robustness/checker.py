@@ -1,0 +1,128 @@
+"""Checks the outcomes of calls against the model.
+
+The checker tracks every state that the store could be in. There can be several, because a key
+expires at some time in an interval, concurrent calls may take effect in any order that respects
+real time (linearizability), and a call with an unknown outcome may or may not have been applied.
+A run fails when no state is left.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import product
+from typing import Any, Final
+
+from tests.robustness import model, redis_model
+from tests.robustness.model import KEEP, Error, Store
+from tests.robustness.steps import UNKNOWN, Call, Outcome
+
+LAG_SECONDS: Final = 1.0
+"""How long a plain read or a listing may still see a key after its TTL has elapsed."""
+GRACE_SECONDS: Final = 7.0
+"""No key has to expire for this long after a failover, a migration or a clock jump."""
+CLOCK_JUMP_SECONDS: Final = 0.5
+"""A clock jump may shorten a TTL by this much."""
+
+
+class Violation(AssertionError):
+    """The product did something that the model does not allow."""
+
+
+def apply(store: Store, outcome: Outcome) -> tuple[Store, Any]:
+    """Return the state after a call, and the result that the model expects."""
+    call, after = outcome.call, store.copy()
+    after.user, after.observed = call.user, outcome.result
+    after.began, after.ended = outcome.began, outcome.ended
+    operation = getattr(model, call.op, None) or getattr(redis_model, call.op)
+    try:
+        return after, operation(after, *call.args)
+    except Error as error:
+        return store, error.with_traceback(None)
+
+
+def sees_exact_expiry(call: Call) -> bool:
+    """Return whether a call must treat a key as absent as soon as its TTL has elapsed."""
+    if call.op in ("redis", "watch"):
+        return call.keys is not None
+    if call.op in ("put", "append", "add"):
+        return call.args[2] == KEEP
+    return call.op in ("get_with_ttl", "expire", "exec_watched")
+
+
+class Checker:
+    """The possible states of one store."""
+
+    def __init__(self) -> None:
+        self.states = [Store()]
+        self._postponed_until = 0.0
+
+    def delay_expiry(self, now: float, seconds: float, *, clock_jumped: bool = False) -> None:
+        """Allow for a disruption that ended at `now` and stopped TTLs for up to `seconds`."""
+        self._postponed_until = now + GRACE_SECONDS
+        for store in self.states:
+            for key, entry in store.entries.items():
+                if entry.deadline is not None:
+                    deadline = entry.deadline.shifted(-CLOCK_JUMP_SECONDS * clock_jumped, seconds)
+                    store.entries[key] = entry._replace(deadline=deadline)
+
+    def check(self, outcomes: Sequence[Outcome]) -> None:
+        """Advance past calls that may have overlapped. Raise `Violation` if that is impossible."""
+        states = _distinct(after for store in self.states for after in self._run(store, outcomes))
+        if not states:
+            raise Violation(self._explain(outcomes))
+        self.states = states
+
+    def _run(self, store: Store, pending: Sequence[Outcome]) -> Iterator[Store]:
+        """Yield the final state of each valid order of these calls."""
+        if not pending:
+            yield store
+        for at, outcome in enumerate(pending):
+            others = [*pending[:at], *pending[at + 1 :]]
+            if any(o.ended < outcome.began and o.result != UNKNOWN for o in others):
+                continue
+            for after in _distinct(self._step(store, outcome)):
+                yield from self._run(after, others)
+
+    def _step(self, store: Store, outcome: Outcome) -> Iterator[Store]:
+        for before in self._expiries(store, outcome):
+            after, expected = apply(before, outcome)
+            if outcome.result == UNKNOWN:
+                yield from (before, after)
+            elif expected == outcome.result and (
+                outcome.version is None
+                or after.accepts_version(outcome.call.args[0], outcome.version)
+            ):
+                yield after
+
+    def _expiries(self, store: Store, outcome: Outcome) -> Iterator[Store]:
+        """Yield a state for each set of the call's keys that may have expired before it."""
+        lag = 0.0 if sees_exact_expiry(outcome.call) else LAG_SECONDS
+        choices = []
+        for key in dict.fromkeys(outcome.call.keys or store.entries):
+            deadline = store.deadline(key, KEEP)
+            if deadline is not None and outcome.ended >= deadline.earliest:
+                is_certain = outcome.began > max(deadline.latest, self._postponed_until) + lag
+                choices.append([key] if is_certain else [None, key])
+        for expired in product(*choices):
+            before = store.copy()
+            for key in filter(None, expired):
+                before.drop(key)
+            yield before
+
+    def _explain(self, outcomes: Sequence[Outcome]) -> str:
+        lines = []
+        for outcome in outcomes:
+            store = next(self._expiries(self.states[0], outcome))
+            version = "" if outcome.version is None else f" at version {outcome.version}"
+            lines += [
+                f"from {outcome.began:.4f} to {outcome.ended:.4f} s, {outcome.call}",
+                f"    returned {outcome.result!r:.600}{version}",
+                f"    expected {apply(store, outcome)[1]!r:.600}"
+                + " if it came first" * (len(outcomes) > 1),
+            ]
+        for key in sorted({key for outcome in outcomes for key in outcome.call.keys or ()}):
+            entry, floor = self.states[0].entries.get(key), self.states[0].floors.get(key, 0)
+            lines.append(f"before that, {key!r} was {entry!r:.600}, last seen at version {floor}")
+        return "\n".join(lines)
+
+
+def _distinct(states: Iterable[Store]) -> list[Store]:
+    return list({store.fingerprint(): store for store in states}.values())

@@ -1,0 +1,339 @@
+"""A simulated deployment: the production handlers of every interface, in virtual time."""
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from functools import partial
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any, Final
+
+import pytest
+
+from labrpc.errors import RpcError
+from labrpc.sim.chance import Chance
+from labrpc.sim.loop import process_context
+from raft.host.host import CompactionConfig
+from shardkv.access.table import UserIndex, UserTable
+from shardkv.access.tokens import Credential
+from shardkv.cli.export_command import ExportWriter, write_rows
+from shardkv.client.clerk import Clerk
+from shardkv.client.export_listing import unlisted_siblings
+from shardkv.errors import NotLoggedIn
+from shardkv.hinted_handoff.service import HintedHandoffService
+from shardkv.node import file_gc
+from shardkv.node.auth.authenticator import Authenticator
+from shardkv.node.grpc_kv import TypedAuthenticator
+from shardkv.protocol.access import Identity
+from shardkv.redis import committer, segment_gc, segment_staging
+from shardkv.redis.accounts import StoreSession
+from shardkv.redis.commands import keys as key_commands
+from shardkv.redis.gateway import Gateway
+from simulator.cluster import SimCluster, SimNode
+from tests.robustness import frontends
+from tests.robustness.model import PERMISSIONS, Error
+from tests.robustness.steps import Call, Plan
+from tests.support import redis_cluster
+from tests.support.http import SimFront, silent
+from tests.support.limited_users import Judged
+from tests.support.redis_keys import use_tiny_segments
+from tests.support.simulated_restore import restore_backup
+from tests.support.users import NOBODY, SALT, bearer, secret, user
+
+USERS: Final = {
+    name: user(
+        name,
+        operates=name == "admin",
+        reads=[reads.encode()],
+        writes=[] if writes is None else [writes.encode()],
+    )
+    for name, (reads, writes) in PERMISSIONS.items()
+}
+TABLE: Final = UserTable(SALT, (NOBODY, *USERS.values()))
+NSHARDS: Final = 4
+TIMEOUT_SECONDS: Final = 30.0
+
+
+@contextmanager
+def small_thresholds(plan: Plan) -> Iterator[None]:
+    """Shrink the product's sizes and periods, so that a short run crosses them."""
+
+    async def on_the_loop(function: Callable[..., Any], *args: Any) -> Any:
+        return function(*args)
+
+    rng = Random(f"thresholds/{plan.seed}")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(asyncio, "to_thread", on_the_loop)  # The simulator has no threads.
+        if "tiny_segments" in plan.features:
+            use_tiny_segments(patch, inline_bytes=rng.choice([30, 200]))
+            patch.setattr(segment_staging, "UNSTAGED_MAX", rng.choice([2, 32]))
+            patch.setattr(committer, "DROPPED_MAX", rng.choice([1, 64]))
+            # A collection that keeps its segments in a rename needs permission for its old name.
+            if "users" not in plan.features and rng.random() < 0.5:
+                patch.setattr(key_commands, "MOVED_BYTES_MAX", 0)
+        if "sweep" in plan.features:
+            patch.setattr(segment_gc, "SWEEP_SECONDS", 2.0)
+            patch.setattr(segment_gc, "SECOND_LOOK_SECONDS", 1.0)
+        if "collect_files" in plan.features:
+            for name in ("LOOK_SECONDS", "GRACE_SECONDS", "KEPT_SECONDS"):
+                patch.setattr(file_gc, name, 1.0)
+        yield
+
+
+class SimulatedDeployment:
+    """Three nodes with two groups, HTTP and gRPC on the first node, and two gateways."""
+
+    def __init__(self, plan: Plan, directory: Path) -> None:
+        self._plan, self._directory = plan, directory
+        self._loop: Any = asyncio.get_running_loop()
+        self._files = frontends.Files(directory, self._export_native)
+        self.held_locks: dict[tuple[str, str], Any] = {}
+        self._gateways: dict[str, _Gateway] = {}
+        self._clerks: dict[str, Clerk] = {}
+        self._clusters = 0
+
+    def _new_cluster(self) -> SimCluster:
+        self._clusters += 1
+        return SimCluster(
+            Chance(f"robustness/{self._plan.seed}/{self._clusters}"),
+            nodes=3,
+            groups=2,
+            nshards=NSHARDS,
+            compaction=CompactionConfig(log_entries_max=40, keep_entries=5),
+            keeps=("app/",) * ("siblings" in self._plan.features),
+        )
+
+    async def start(self) -> None:
+        cluster = self._new_cluster()
+        for client in await cluster.begin():
+            await client.close()
+        await self._connect(cluster)
+
+    async def _connect(self, cluster: SimCluster) -> None:
+        """Start the clients and front ends of a running cluster."""
+        self.cluster = cluster
+        self._users = Judged(cluster, Authenticator(UserIndex(1, TABLE), silent), self._clusters)
+        self._clerks = {name: self.new_clerk(name) for name in USERS}
+        self.admin = self._clerks["admin"]
+        await self._settle()
+        self._front = self._new_front()
+        self._gateways = {via: await _Gateway.started(self, via) for via in ("redis0", "redis1")}
+
+    async def close(self) -> None:
+        for name, owner in list(self.held_locks):
+            await self.held_locks.pop((name, owner)).release()
+        for gateway in self._gateways.values():
+            await gateway.close()
+        await self._front.close()
+        await self._users.closing.aclose()
+
+    def new_clerk(self, name: str) -> Clerk:
+        if name != "admin":
+            return self._users.clerk(USERS[name])
+        clerk, controller = self.cluster.client()
+        self._users.closing.push_async_callback(controller.close)
+        self._users.closing.push_async_callback(clerk.close)
+        return clerk
+
+    def _new_front(self) -> SimFront:
+        node = self.cluster.nodes["n1"]
+        front = SimFront(node, self._directory, TABLE, seed=1000 * self._clusters + node.lives)
+        if node.keeper is not None and front.clerk is not None:
+            front.clerk.set_hint_node(HintedHandoffService(node.keeper).ask)
+        self._typed = TypedAuthenticator(lambda: front.clerk, front.facts, front.logins)
+        return front
+
+    async def _settle(self) -> None:
+        """Wait until no shard is migrating."""
+        number = (await self._users.controller.newest()).config.number
+        while not self.cluster.quiet(number):  # noqa: ASYNC110 - nothing announces it
+            await asyncio.sleep(0.02)
+
+    # Calls
+
+    def frontend(self, call: Call) -> Any:
+        if call.op == "hinted_put":
+            return self
+        match call.via:
+            case "python":
+                return frontends.Python(self._clerks[call.user], self._files, self.held_locks)
+            case "view":
+                return frontends.View(self._clerks[call.user])
+            case "http":
+                return frontends.Http(partial(self._http, call.user))
+            case "grpc":
+                return frontends.Grpc(partial(self._grpc, call.user))
+        is_watcher = call.op in ("watch", "exec_watched")
+        return frontends.Redis(partial(self._gateways[call.via].ask, call.user, is_watcher))
+
+    async def _http(self, name: str, method: str, target: str, body: bytes, headers: Any) -> Any:
+        return await self._front.http.ask(method, target, body, headers | bearer(USERS[name]))
+
+    async def _grpc(self, name: str, method: str, request: Any) -> Any:
+        token = bearer(USERS[name])["authorization"].encode()
+        caller: Any = SimpleNamespace(authorization=(token,), address="127.0.0.1", names=())
+        try:
+            service = await self._typed.admitted(method, caller)
+            handler = getattr(service, re.sub(r"(?<=.)([A-Z])", r"_\1", method).lower())
+            if method in ("DeleteRange", "GetFile"):
+                return [reply async for reply in handler(request)]
+            return await (
+                handler(request) if method == "PutFile" else handler(request, TIMEOUT_SECONDS)
+            )
+        except RpcError as error:
+            raise Error(error.error_type or str(error)) from error
+
+    async def _export_native(self, prefix: str, directory: Path, keep_ttl: bool) -> None:
+        async def rows() -> AsyncIterator[Any]:
+            async for row in self.admin.list_for_export(prefix.encode()):
+                yield row
+            async for row in unlisted_siblings(self.admin, prefix.encode(), True):
+                yield row
+
+        with ExportWriter(directory, prefix.encode(), keep_ttl=keep_ttl) as writer:
+            await write_rows(self.admin, rows(), writer, keep_ttl=keep_ttl)
+
+    async def hinted_put(self, key: str, value: str, rival: str | None) -> None:
+        node, network = self.cluster.nodes["n1"], self.cluster.network
+        others = [each.address for each in self.cluster.nodes.values() if each is not node]
+        await asyncio.sleep(0.5)  # The node's replica applies the latest write.
+        network.isolate(node.address, [*others, *self.cluster.client_addresses])
+        await asyncio.sleep(2.5)
+        if rival is not None:
+            await self.admin.put(key, rival, timeout=TIMEOUT_SECONDS)
+        request = "PUT", f"/kv/{key}?consistency=one", value.encode()
+        response = await self._http("admin", *request, {"content-type": "application/octet-stream"})
+        assert response.status == 202, response
+        network.heal()
+        assert node.keeper is not None
+        while node.keeper.about().keys:  # noqa: ASYNC110 - nothing announces it
+            await asyncio.sleep(0.1)
+
+    # Events
+
+    sleep = staticmethod(asyncio.sleep)
+
+    async def sweep(self) -> None:
+        await segment_gc.sweep(self.admin, b"{")
+
+    async def collect_files(self) -> None:
+        await asyncio.sleep(6)  # The collectors of the leaders go through all their stages.
+
+    async def compact(self) -> None:
+        await asyncio.gather(*[node.flush() for node in self.cluster.nodes.values()])
+
+    async def _place_of(self, key: str) -> tuple[Any, Any]:
+        (shard,) = await self.admin.shards_of([key])
+        return shard, (await self._users.controller.newest()).config.shards[shard]
+
+    async def _leader_of(self, key: str) -> SimNode:
+        _, gid = await self._place_of(key)
+        while (leader := self.cluster.leader(gid)) is None:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        return leader
+
+    async def move_shard(self, key: str) -> None:
+        shard, gid = await self._place_of(key)
+        await self._users.controller.move(shard, next(g for g in self.cluster.gids if g != gid))
+        await self._settle()
+
+    async def failover(self, key: str, how: str) -> None:
+        leader = await self._leader_of(key)
+        getattr(leader, how)()
+        if leader.name == "n1":
+            await self._front.close()
+        await asyncio.sleep(1.5)
+        await leader.start()
+        if leader.name == "n1":
+            self._front = self._new_front()
+        await asyncio.sleep(0.5)
+        await self._settle()
+
+    async def jump_clock(self, where: str, seconds: float) -> None:
+        """Set the clock of a gateway, or that of a key's leader."""
+        if where in self._gateways:
+            self._gateways[where].clock_offset += seconds
+        else:
+            (await self._leader_of(where)).jump(seconds)
+
+    async def pause_gateway(self, via: str, seconds: float) -> None:
+        self._loop.pause(via)
+        await asyncio.sleep(seconds)
+        self._loop.resume(via)
+
+    async def restart_gateway(self, via: str) -> None:
+        await self._gateways[via].close()
+        self._gateways[via] = await _Gateway.started(self, via)
+
+    async def backup_and_restore(self) -> None:
+        """Back the cluster up, and continue on a new one that is restored from the backup."""
+        await self.close()
+        restored = self._new_cluster()
+        await restore_backup(self.cluster, restored)
+        await self._connect(restored)
+
+
+class _Gateway:
+    """A gateway in a process of its own, which the loop can pause. It is also its `Store`."""
+
+    def __init__(self, deployment: SimulatedDeployment, name: str) -> None:
+        self._deployment, self._context = deployment, process_context(name)
+        self._loop = asyncio.get_running_loop()
+        self.clock_offset = 1_700_000_000.0
+        rng = deployment.cluster.chance.rng(f"{name}/{self._loop.time()}")
+        self._gateway = Gateway(self, lambda: self.clock_offset + self._loop.time(), rng)
+        self._gateway.timer = self._loop.time
+        self._idle: dict[tuple[str, bool], list[redis_cluster.Client]] = {}
+
+    @classmethod
+    async def started(cls, deployment: SimulatedDeployment, name: str) -> "_Gateway":
+        gateway = cls(deployment, name)
+        await gateway._inside(gateway._gateway.accounts.look())
+        return gateway
+
+    def _inside(self, work: Any) -> "asyncio.Task[Any]":
+        return self._loop.create_task(work, context=self._context)
+
+    async def ask(self, name: str, is_watcher: bool, *commands: list[str]) -> Any:
+        return await self._inside(self._ask(name, is_watcher, commands))
+
+    async def _ask(self, name: str, is_watcher: bool, commands: Any) -> Any:
+        idle = self._idle.setdefault((name, is_watcher), [])
+        if not idle:
+            client = redis_cluster.Client(self._gateway)
+            assert await client.ask(["AUTH", secret(name).token]) == "OK"
+        else:
+            client = idle.pop()
+        reply = await client.ask(*commands)
+        idle.append(client)
+        return _with_errors(reply)
+
+    async def close(self) -> None:
+        for connection in list(self._gateway.connections.values()):
+            connection.abort()
+        await asyncio.sleep(0)
+        await self._gateway.accounts.close()
+
+    @asynccontextmanager
+    async def opened(self, credential: Credential) -> AsyncIterator[tuple[StoreSession, Identity]]:
+        if (one := USERS.get(credential.name)) is None:
+            raise NotLoggedIn
+
+        async def who(is_used: bool) -> Identity:
+            return Identity(one.name, one.operates, one.reads, one.writes)
+
+        async with AsyncExitStack() as stack:
+            clerk = self._deployment.new_clerk(one.name)
+            stack.push_async_callback(clerk.close)
+            yield StoreSession(clerk, who), await who(False)
+
+    async def salt(self) -> bytes:
+        return b""
+
+
+def _with_errors(reply: Any) -> Any:
+    if isinstance(reply, list):
+        return [_with_errors(each) for each in reply]
+    return Error(str(reply)) if isinstance(reply, redis_cluster.Error) else reply

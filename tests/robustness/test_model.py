@@ -1,0 +1,94 @@
+"""Tests the model against a real Redis server, and its checker with right and wrong histories."""
+
+import ast
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+import redis
+
+from tests.robustness import redis_model
+from tests.robustness.checker import Checker, Violation
+from tests.robustness.frontends import Redis, ask_redis_py
+from tests.robustness.generator import COLLECTIONS, generate
+from tests.robustness.steps import UNKNOWN, Call, Outcome
+from tests.support.redis_wire import real_server
+
+REDIS_FEATURES = (*COLLECTIONS, "redis0", "ttl", "prefix_deletes")
+
+
+@pytest.mark.parametrize("name", ["model", "redis_model", "checker", "steps", "generator"])
+def test_the_model_imports_nothing_from_the_product(name: str) -> None:
+    tree = ast.parse(Path(__file__).with_name(f"{name}.py").read_text())
+    modules = {node.module for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
+    modules |= {a.name for n in ast.walk(tree) if isinstance(n, ast.Import) for a in n.names}
+
+    assert not {module.split(".")[0] for module in modules} & {"shardkv", "raft", "labrpc"}
+
+
+@pytest.mark.slow
+def test_the_redis_model_agrees_with_a_real_server(tmp_path: Path) -> None:
+    async def ask(*commands: list[str]) -> Any:
+        return ask_redis_py(client, *commands)
+
+    async def compare(seed: int) -> None:
+        checker, time = Checker(), asyncio.get_running_loop().time
+        client.flushall()
+        for step in generate(seed, 200, REDIS_FEATURES).steps:
+            call = step.actions[0][1]
+            if isinstance(call, Call) and call.op == "redis":
+                used.update(words[0] for words in call.args)
+                began, reply = time(), await Redis(ask).redis(*call.args)
+                checker.check([Outcome(call, began, time(), reply)])
+
+    used: set[str] = set()
+    with real_server(tmp_path) as port, redis.Redis("127.0.0.1", port, protocol=2) as client:
+        for seed in range(15):
+            asyncio.run(compare(seed))
+
+    assert used == redis_model.COMMANDS.keys()
+
+
+def outcome(command: str, reply: Any, began: float, ended: float | None = None) -> Outcome:
+    call = Call("redis0", "admin", "redis", (tuple(command.split()),))
+    return Outcome(call, began, began + 0.001 if ended is None else ended, reply)
+
+
+def is_accepted(*steps: Outcome | list[Outcome]) -> bool:
+    checker = Checker()
+    try:
+        for step in steps:
+            checker.check(step if isinstance(step, list) else [step])
+    except Violation:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("at", "reply", "expected"),
+    [(5, "v", True), (5, None, False), (10, "v", True), (10, None, True), (11, "v", False)],
+)
+def test_a_key_expires_neither_early_nor_late(at: float, reply: str | None, expected: bool) -> None:
+    assert (
+        is_accepted(outcome("SET k v PX 10000", "OK", 0), outcome("GET k", reply, at)) is expected
+    )
+
+
+@pytest.mark.parametrize(("read_began", "expected"), [(1.5, True), (2.5, False)])
+def test_a_read_may_miss_a_write_only_if_they_overlap(read_began: float, expected: bool) -> None:
+    calls = [outcome("SET k v", "OK", 1, 2), outcome("GET k", None, read_began, 3)]
+
+    assert is_accepted(calls) is expected
+
+
+@pytest.mark.parametrize(("total", "expected"), [(None, True), ("1", True), ("2", False)])
+def test_a_call_with_an_unknown_outcome_is_applied_at_most_once(total: Any, expected: bool) -> None:
+    assert is_accepted(outcome("INCRBY k 1", UNKNOWN, 0), outcome("GET k", total, 1)) is expected
+
+
+@pytest.mark.parametrize(("version", "expected"), [(8, True), (7, False), (3, False)])
+def test_a_key_that_is_created_again_needs_a_higher_version(version: int, expected: bool) -> None:
+    put = Outcome(Call("python", "admin", "put", ("k", "v", None, None)), 0, 0, None, 7)
+
+    assert is_accepted(put, outcome("DEL k", 1, 1), put._replace(version=version)) is expected

@@ -1,0 +1,44 @@
+"""Runs some seeds of the workload that mixes all features. `make robustness` runs many more."""
+
+import pytest
+
+from tests.robustness.campaign import ALL_PAIRS, Result, run_seed, shrink, simulate
+from tests.robustness.generator import FEATURES, generate
+from tests.robustness.steps import Call, Event, Plan, Step
+from tests.support.seeds import some
+
+pytestmark = pytest.mark.patches
+
+
+@pytest.mark.parametrize("seed", some(range(1, 41), quick=8))
+def test_every_outcome_agrees_with_the_model(seed: int) -> None:
+    result = run_seed(seed)
+
+    assert not result.failure, result.report()
+
+
+def test_a_run_with_every_feature_combines_most_pairs_of_them() -> None:
+    result = simulate(generate(1, 300, required=FEATURES))
+
+    assert not result.failure, result.report()
+    assert len(result.pairs) > len(ALL_PAIRS) / 2
+
+
+def test_a_seed_always_gives_the_same_plan() -> None:
+    assert generate(5, 50) == generate(5, 50) != generate(6, 50)
+
+
+def test_shrinking_keeps_only_the_steps_and_actions_that_a_failure_needs() -> None:
+    first, second = Event("first"), Call("python", "admin", "get", ("second",))
+
+    def attempt(plan: Plan) -> Result:
+        actions = [action for step in plan.steps for _, action in step.actions]
+        return Result(plan, "failed" * (first in actions and second in actions), set())
+
+    noise = generate(1, 20).steps
+    concurrent = Step(((0.0, Event("other")), (0.1, second)))
+    plan = Plan(1, frozenset(), (*noise, Step.of(first), *noise, concurrent))
+
+    shrunk = shrink(attempt(plan), attempt=attempt)
+
+    assert shrunk.plan.steps == (Step.of(first), Step(((0.1, second),)))
