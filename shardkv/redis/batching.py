@@ -103,7 +103,7 @@ class CommandBatcher:
         """See `CommandExecutor.run`.
 
         Raises:
-            Disconnect: The commands waited for the store in vain.
+            Disconnect: The store did not become available in time.
         """
         if watched is None and not waits_for_store(calls):
             return await self._run(calls, watched, waits=False)

@@ -127,7 +127,7 @@ def _root_fill(node: Node) -> float:
     """Return the node's size as a fraction of a full root."""
     if isinstance(node, Branch):
         count = len(node.children)
-        # The cap leaves room for two separators of any length, so that splitting makes progress.
+        # Two separators of any length fit under the cap, so that splitting makes progress.
         fill = min(_bounds_bytes(node) / ROOT_SEPARATOR_BYTES, (count - 1) / 2)
         return max(count / ROOT_CHILDREN, fill)
     return _fill(node) * LEAF_BYTES / ROOT_BYTES
