@@ -80,8 +80,8 @@ class Overload:
         for drive in drives:
             drive.sync_seconds = SYNC_E * self._longest
         await self._served(WINDOW_SECONDS)  # warm up: open sessions and find the leaders
-        # Use the lower of two windows, because a small count can be 50% higher by chance.
-        usual = min(await self._served(WINDOW_SECONDS), await self._served(WINDOW_SECONDS))
+        # Use the lowest of three windows, because even two in a row can be 50% higher by chance.
+        usual = min([await self._served(WINDOW_SECONDS) for _ in range(3)])
         if usual < USUAL_MIN:
             raise InvariantBroken(
                 "L10",

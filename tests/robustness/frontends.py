@@ -24,7 +24,7 @@ from tests.robustness.model import ENCODED, KEEP, MISMATCH, Error
 from tests.robustness.redis_model import RESERVED
 from tests.robustness.steps import BYSTANDERS, UNKNOWN
 
-_INTERNAL: Final = re.compile(r"\{.*\}/(copy/[0-9a-f]{16,}|lock/.+)|\0\xff.*", re.DOTALL)
+_INTERNAL: Final = re.compile(r".*\{.*/(copy|lock)/[0-9a-f]{16,}|\0\xff.*", re.DOTALL)
 _REDIS_ERRORS: Final = {"NOPERM": "not-allowed", "WRONGTYPE": "WRONGTYPE", "ERR": "ERR"}
 
 
@@ -71,7 +71,8 @@ def exported_keys(path: Path, format: str) -> list[str]:
     if format == "json":
         return visible(map(encode, json.loads(text)))
     if format == "csv":
-        return visible(encode(row["key"]) for row in csv.DictReader(text.splitlines(True)))
+        cells = [row["key"] for row in csv.DictReader(text.splitlines(True))]
+        return visible(b64decode(c[7:]) if c.startswith("base64:") else encode(c) for c in cells)
     records = map(json.loads, text.splitlines())
     return visible(
         {_json_bytes(each, "key") or _json_bytes(each, "file") for each in records} - {b""}
@@ -474,7 +475,7 @@ class Redis:
         sent = commands if len(commands) == 1 else [["MULTI"], *commands, ["EXEC"]]
         reply = _redis_reply(await self._ask(*map(list, sent)))
         if commands[0][0] == "KEYS" and isinstance(reply, list):  # It lists siblings and claims.
-            return [key for key in reply if key[0] != "{" or not _INTERNAL.fullmatch(key)]
+            return [key for key in reply if "{" not in key or not _INTERNAL.fullmatch(key)]
         return reply
 
     async def watch(self, key: str) -> Any:

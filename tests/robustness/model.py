@@ -258,9 +258,12 @@ def delete_many(store: Store, *keys: str) -> list[bool]:
     return [store.delete(key) for key in keys]
 
 
-def delete_prefix(store: Store, prefix: str, dry_run: bool) -> int:
+def delete_prefix(store: Store, prefix: str, dry_run: bool) -> int | Between:
     store.authorize(prefix, write=not dry_run)
-    return len([key for key in store.keys(prefix) if dry_run or store.delete(key)])
+    keys = store.keys(prefix)
+    if dry_run:  # It also counts the claims of locks, which a prefix delete leaves alone.
+        return Between(len(keys), len(keys) + sum("{" in name for name in store.locks))
+    return sum(map(store.delete, keys))
 
 
 def misplace_option(store: Store, request: str, key: str, place: str) -> None:
@@ -331,7 +334,7 @@ def read_file(store: Store, key: str) -> Hashable:
 
 
 def delete_file(store: Store, key: str) -> None:
-    store.authorize(key, write=True)
+    store.authorize(key, write=store.observed == DENIED)  # It may look at the key first.
     read_file(store, key)
     store.delete(key)
 
@@ -367,9 +370,12 @@ def hinted_put(store: Store, key: str, value: str, rival: str | None) -> None:
 
 def siblings(store: Store, key: str) -> Sequence[str]:
     store.authorize(key)
+    if store.observed == Error("is-a-file"):  # Over HTTP and gRPC, this also reads the key.
+        get(store, key)
     return sorted(value for name, value in store.siblings if name == key)
 
 
 def merge(store: Store, key: str, value: str) -> None:
+    siblings(store, key)
     store.put(key, "string", value, KEEP)
     store.siblings = frozenset(each for each in store.siblings if each[0] != key)

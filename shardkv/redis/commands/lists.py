@@ -203,12 +203,13 @@ def move_item(
     rows: Rows, source: bytes, target: bytes, from_first: bool, to_first: bool
 ) -> bytes | None:
     """Pop an item from one list and push it to another. Return None if there is no item."""
-    if rows.of(source, List) is None:
+    if (value := rows.of(source, List)) is None:
         return None
-    rows.of(target, List)  # Check the target's type before changing anything.
-    found = pop_items(rows, source, from_first)
-    assert found, "an existing list is never empty"
+    at = 0 if from_first else len(value) - 1
+    found = value.read(at, at + 1)
+    # Push first, or rotating a list with one item would delete the key and lose its TTL.
     _push(rows, target, found, to_first)
+    pop_items(rows, source, from_first)
     return found[0]
 
 

@@ -208,6 +208,16 @@ async def test_a_merge_of_siblings_keeps_a_ttl_that_was_set_just_before_it(world
 
 
 @story
+async def test_rotating_a_list_with_one_item_keeps_its_ttl(world: World) -> None:
+    client = world.client()
+    await client.ask("RPUSH k a", "EXPIRE k 3600")
+
+    for command in ("RPOPLPUSH k k", "LMOVE k k LEFT LEFT", "BLMOVE k k LEFT RIGHT 0"):
+        assert await client.ask(command) == "a"
+        assert await client.ask("LRANGE k 0 -1") == ["a"] and await has_an_hour(client, "k")
+
+
+@story
 async def test_a_shard_migration_does_not_extend_a_ttl(world: World) -> None:
     _, controller = clients = world.cluster.client()
     world.opened += clients
