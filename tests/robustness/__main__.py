@@ -13,6 +13,7 @@ from multiprocessing import Pool
 from tests.robustness.campaign import ALL_PAIRS, run_seed, shrink
 
 PAIRS_FROM_SEEDS = 300
+LISTED_MAX = 10
 
 
 def main() -> int:
@@ -40,10 +41,9 @@ def main() -> int:
         print(shrink(result, options.shrink).report(), end="\n\n", flush=True)
     print(f"{passed} seeds passed and {len(failed)} failed in {seconds:.0f} s")
     print(f"{len(ALL_PAIRS) - len(unmet)} of {len(ALL_PAIRS)} pairs of features met on one key")
-    if unmet and passed >= PAIRS_FROM_SEEDS:
+    if 0 < len(unmet) <= LISTED_MAX or (unmet and passed >= PAIRS_FROM_SEEDS):
         print("these never met:", ", ".join(f"{one} and {other}" for one, other in sorted(unmet)))
-        return 1
-    return int(bool(failed))
+    return int(bool(failed or (unmet and passed >= PAIRS_FROM_SEEDS)))
 
 
 if __name__ == "__main__":

@@ -166,7 +166,7 @@ def _pexpire(store: Store, key: str, ms: str, condition: str = "") -> int:
     elif condition not in ("GT", "LT"):
         is_allowed = condition != "NX"
     elif old.earliest <= new.latest and new.earliest <= old.latest:
-        is_allowed = store.observed == 1
+        is_allowed = store.observed != 0
     else:
         is_allowed = (new > old) == (condition == "GT")
     if is_allowed and entry.kind == "file":  # This works only if the command runs on its own.

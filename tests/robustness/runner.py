@@ -12,7 +12,7 @@ from shardkv.node.error_types import error_type
 from tests.robustness.checker import Checker, Violation
 from tests.robustness.frontends import Versioned, visible
 from tests.robustness.generator import COLLECTIONS, read_all
-from tests.robustness.model import MISMATCH, Error
+from tests.robustness.model import MISMATCH, Error, Store
 from tests.robustness.redis_model import RESERVED
 from tests.robustness.steps import BYSTANDERS, SEEN, UNKNOWN, Call, Event, Outcome, Plan, Step
 
@@ -106,6 +106,11 @@ class Runner:
                 export = states[0].exported
                 return export is not None and not (
                     key and any(not name.startswith("app/") for name, _ in export.entries)
+                )
+            case "delete_many":  # The Python client deletes each key on its own, so some may go.
+                user = Store(user=action.user)
+                return (
+                    action.via in ("http", "grpc") or len({*map(user.may_write, action.args)}) < 2
                 )
             case "exec_watched":
                 return bool(states[0].watched) and self._watcher == action.via

@@ -139,7 +139,8 @@ class SimulatedDeployment:
 
     def _new_front(self) -> SimFront:
         node = self.cluster.nodes["n1"]
-        front = SimFront(node, self._directory, TABLE, seed=1000 * self._clusters + node.lives)
+        seed = self.cluster.chance.rng(f"front/{node.lives}").getrandbits(64)
+        front = SimFront(node, self._directory, TABLE, seed=seed)
         if node.keeper is not None and front.clerk is not None:
             front.clerk.set_hint_node(HintedHandoffService(node.keeper).ask)
         self._typed = TypedAuthenticator(lambda: front.clerk, front.facts, front.logins)
