@@ -2,7 +2,6 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable
 from itertools import combinations
 from typing import Any, Final, Protocol
 
@@ -12,7 +11,7 @@ from shardkv.node.error_types import error_type
 from tests.robustness.checker import Checker, Violation
 from tests.robustness.frontends import Versioned, visible
 from tests.robustness.generator import COLLECTIONS, read_all
-from tests.robustness.model import MISMATCH, Error, Store
+from tests.robustness.model import MISMATCH, Entry, Error, Store
 from tests.robustness.redis_model import RESERVED
 from tests.robustness.steps import BYSTANDERS, SEEN, UNKNOWN, Call, Event, Outcome, Plan, Step
 
@@ -79,7 +78,7 @@ class Runner:
 
     async def _run_step(self, step: Step, features: frozenset[str] = frozenset()) -> None:
         actions = [(delay, action) for delay, action in step.actions if self._is_possible(action)]
-        began = self._time()
+        began, before = self._time(), self._checker.states[0].entries
         async with asyncio.timeout(STEP_SECONDS_MAX):
             done = await asyncio.gather(*[self._perform(*each) for each in actions])
         names = {each.op if isinstance(each, Call) else each.name for _, each in actions}
@@ -90,7 +89,8 @@ class Runner:
         self._checker.check([outcome for outcome in done if outcome is not None])
         for seconds in delays if len(actions) > 1 else ():  # For those from the step itself.
             self._checker.delay_expiry(self._time(), seconds)
-        self._note_features([action for _, action in actions], features)
+        entries = before | self._checker.states[0].entries
+        self._note_features([action for _, action in actions], entries, features)
 
     def _is_possible(self, action: Call | Event) -> bool:
         """Return False for an action that makes no sense now, or that is documented as harmful."""
@@ -181,13 +181,17 @@ class Runner:
         if leaked := {*filter(RESERVED.fullmatch, keys)} - BYSTANDERS.keys():
             raise Violation(f"garbage collection did not free {sorted(leaked)!r:.600}")
 
-    def _note_features(self, actions: Iterable[Call | Event], enabled: frozenset[str]) -> None:
-        entries, actions = self._checker.states[0].entries, list(actions)
+    def _note_features(
+        self, actions: list[Call | Event], entries: dict[str, Entry], enabled: frozenset[str]
+    ) -> None:
+        """Record the features of a step for each key that it used and that existed around it."""
+        entries = {key: entry for key, entry in entries.items() if key not in BYSTANDERS}
         for action in actions:
             if isinstance(action, Event):
                 keys, features = list(entries), {action.name}
             else:
-                keys = list(action.keys or entries)
+                prefix = action.args[0] if action.op in ("delete_prefix", "export") else ""
+                keys = list(action.keys or [key for key in entries if key.startswith(prefix)])
                 features = {action.via, _FEATURE_OF.get(action.op, "")}
                 features |= {"users"} if action.user != "admin" else set()
             for key in filter(entries.__contains__, keys):
