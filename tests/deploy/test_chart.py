@@ -221,7 +221,8 @@ def test_a_backup_is_restored_into_new_pods(release: Release, tmp_path: Path) ->
     assert_serves(release)
     assert "admin" in release.shardkv("user", "list")
     assert json.loads(release.shardkv("backup", "again", "--json"))["settings"] == {
-        "keep_writes": ["cart/"]
+        "free_percent_min": ["0"],  # Test clusters have no disk watermark.
+        "keep_writes": ["cart/"],
     }
 
 

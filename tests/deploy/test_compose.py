@@ -1,5 +1,6 @@
 """Tests for the Compose services, run as processes with their networks and published ports."""
 
+import json
 import re
 import select
 import socket
@@ -163,4 +164,5 @@ def test_what_the_readme_example_wrote_is_restored_into_new_volumes(
         assert project.run("kv-1", "shardkv", "ctl", "wait") == b"every group is healthy\n"
         assert project.run("kv-1", "shardkv", "get", "greeting").strip() == b"bye"
         recorded = project.run("kv-2", "shardkv", "backup", "backup-2", "--json")
-        assert b'"settings": {"heal": ["false"], "keep_writes": ["cart/"]}' in recorded
+        settings = json.loads(recorded)["settings"]
+        assert (settings["heal"], settings["keep_writes"]) == (["false"], ["cart/"])
