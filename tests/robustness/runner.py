@@ -72,6 +72,9 @@ class Runner:
     async def run(self, plan: Plan) -> None:
         """Raise `Violation` at the first outcome that the model does not allow."""
         for step in plan.steps:
+            if step == Step.of(Event("backup_and_restore")):  # Holders use the old cluster.
+                for lock in list(self._deployment.held_locks):
+                    await self._run_step(Step.of(Call("python", "admin", "release", lock)))
             await self._run_step(step, plan.features)
             self.position += 1
         await self._audit()
@@ -94,8 +97,8 @@ class Runner:
 
     def _is_possible(self, action: Call | Event) -> bool:
         """Return False for an action that makes no sense now, or that is documented as harmful."""
-        if isinstance(action, Event):  # The holder of a lock is a client of the old cluster.
-            return action.name != "backup_and_restore" or not self._deployment.held_locks
+        if isinstance(action, Event):
+            return True
         states, (key, *rest) = self._checker.states, action.args
         match action.op:
             case "append" | "modify":  # Appending bytes damages a Redis collection.

@@ -115,7 +115,7 @@ async def entries_that_nobody_asked_for() -> int:
     clerks = [clerk for clerk, _ in [cluster.client() for _ in range(8)]]
     await asyncio.gather(*[clerk.get(b"key") for clerk in clerks])
     for node in cluster.nodes.values():
-        node.drive.sync_seconds = 3.0  # an answer comes when nobody listens any more
+        node.drive.sync_seconds = 6.0  # Longer than the timeout of any attempt.
 
     await asyncio.gather(*[impatient(clerk) for clerk in clerks])
     await asyncio.sleep(30.0)
