@@ -59,7 +59,8 @@ class RealDeployment:
             )
             deployment = cls(cluster, kv, channel)
             stack.callback(lambda: [each.close() for each, _ in deployment._gateways.values()])
-            await asyncio.gather(*map(deployment.restart_gateway, ("redis0", "redis1")))
+            for via in ("redis0", "redis1"):  # One at a time: `free_port` is not thread-safe.
+                await deployment.restart_gateway(via)
             yield deployment
             for held in deployment.held_locks.values():
                 await held.release()
