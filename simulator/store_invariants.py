@@ -820,7 +820,7 @@ class StoreInvariants:
         if answer.code is Code.VALUE_TOO_LONG:
             batch = isinstance(write, Batch)
             self.observer.probe(f"{'batch' if batch else 'append'} refused at the value limit")
-        if self._is_named_again(gid, index, write, answer, changed=changed):
+        if self.is_idempotent_retry(gid, index, write, answer, changed=changed):
             return
         if answer.code in _FINAL:
             self._check_conditions(gid, index, write, answer, keys, before)
@@ -841,8 +841,14 @@ class StoreInvariants:
                 for each, at in made:
                     self._keys[each].batched[at] = tuple(made)
 
-    def _is_named_again(
-        self, gid: GroupId, index: Index, write: Mutation | Batch, answer: Answer, *, changed: bool
+    def is_idempotent_retry(
+        self,
+        gid: GroupId,
+        index: Index,
+        write: Mutation | Batch | Commit,
+        answer: Answer,
+        *,
+        changed: bool,
     ) -> bool:
         """Return whether a write's idempotency key was already used, and if so check C3 and C5."""
         if write.once is None or answer.code not in _FINAL:

@@ -65,6 +65,12 @@ class Canonical(Protocol):
         """Record writes that take effect atomically, with their resulting states."""
         ...
 
+    def is_idempotent_retry(
+        self, gid: GroupId, index: Index, write: Commit, answer: Answer, *, changed: bool
+    ) -> bool:
+        """Return whether a commit's idempotency key was used before, and if so check it."""
+        ...
+
 
 class TransactionChecker:
     """Checks each transaction command the first time that any replica applies it."""
@@ -163,7 +169,9 @@ class TransactionChecker:
             self.map.prepared(command.id, command.shard, checks, writes, answer, before)
             if answer.code is Code.OK:
                 self.on_step("prepare")
-        else:
+        elif not self._canonical.is_idempotent_retry(
+            gid, index, command, answer, changed=before != after
+        ):
             self._commit(gid, index, command, answer, before, after, what)
 
     def _commit(

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import product
 from typing import Any, Final
 
-from tests.robustness import model, redis_model
+from tests.robustness import native_model, redis_model
 from tests.robustness.model import KEEP, Error, Store
 from tests.robustness.steps import UNKNOWN, Call, Outcome
 
@@ -31,7 +31,7 @@ def apply(store: Store, outcome: Outcome) -> tuple[Store, Any]:
     call, after = outcome.call, store.copy()
     after.user, after.observed = call.user, outcome.result
     after.began, after.ended = outcome.began, outcome.ended
-    operation = getattr(model, call.op, None) or getattr(redis_model, call.op)
+    operation = getattr(native_model, call.op, None) or getattr(redis_model, call.op)
     try:
         return after, operation(after, *call.args)
     except Error as error:
@@ -40,7 +40,7 @@ def apply(store: Store, outcome: Outcome) -> tuple[Store, Any]:
 
 def sees_exact_expiry(call: Call) -> bool:
     """Return whether a call must treat a key as absent as soon as its TTL has elapsed."""
-    if call.op in ("redis", "watch"):
+    if call.op in ("redis", "script", "watch"):
         return call.keys is not None
     if call.op in ("put", "append", "add"):
         return call.args[2] == KEEP

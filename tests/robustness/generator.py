@@ -6,50 +6,46 @@ what their key probably holds.
 """
 
 from collections.abc import Callable, Collection, Sequence
-from itertools import count
 from random import Random
 from typing import Any, Final
 
 from tests.robustness import checker
-from tests.robustness.model import KEEP, Store
-from tests.robustness.steps import BYSTANDERS, SEEN, Call, Event, Outcome, Plan, Step
+from tests.robustness.calls import COLLECTIONS, NATIVE, NO_VIEW, CallGenerator, read_all
+from tests.robustness.model import DATABASE_1
+from tests.robustness.steps import (
+    BYSTANDERS,
+    KEYS,
+    REDIS_OPS,
+    Call,
+    Event,
+    Outcome,
+    Plan,
+    Step,
+)
 
-KEYS: Final = ("app/a", "app/b", "etc/app/a", "app/{tag}c")
 INTERFACES: Final = ("python", "view", "http", "grpc", "redis0", "redis1")
-COLLECTIONS: Final = ("hash", "set", "list", "zset", "stream")
 FORMATS: Final = ("native", "csv", "jsonl", "json")
 EVENTS: Final = (
     *("sweep", "collect_files", "compact", "move_shard", "failover", "jump_clock"),
     *("pause_gateway", "restart_gateway", "backup_and_restore"),
+    *("restart_cluster", "install_snapshot"),
 )
 FEATURES: Final = (
     *INTERFACES,
     *COLLECTIONS,
     *EVENTS,
     *("ttl", "files", "locks", "siblings", "users", "prefix_deletes", "exports", "watch"),
-    *("concurrency", "tiny_segments"),
+    *("concurrency", "tiny_segments", "idempotency", "leases", "change_feeds", "scripts"),
+    *("databases", "lose_messages"),
 )
+_BOUNDS: Final = ("app/a", "app/b", "app/c", "app/~")
+_DURING_CALLS: Final = ("sweep", "move_shard", "move_shard", "lose_messages")
 _PROBABILITIES: Final = {
     **dict.fromkeys(("ttl", "redis0", "redis1", "tiny_segments", "concurrency"), 0.8),
     **dict.fromkeys(("siblings", "collect_files", "backup_and_restore", "failover"), 0.25),
+    **dict.fromkeys(("restart_cluster", "install_snapshot", "change_feeds", "scripts"), 0.25),
 }
 """How often a feature is enabled, if not for half of the seeds. The rare ones take long to run."""
-READ_ALL: Final = {
-    "string": ("GET",),
-    "hash": ("HGETALL",),
-    "set": ("SMEMBERS",),
-    "list": ("LRANGE", "0", "-1"),
-    "zset": ("ZRANGE", "0", "-1", "WITHSCORES"),
-    "stream": ("XRANGE", "-", "+"),
-}
-_ALL: Final = ("python", "view", "http", "grpc")
-_NO_VIEW: Final = ("python", "http", "grpc")
-Words = tuple[str, ...]
-
-
-def read_all(key: str, kind: str) -> Words:
-    name, *options = READ_ALL.get(kind, ("TYPE",))
-    return name, key, *options
 
 
 def generate(
@@ -70,15 +66,13 @@ def generate(
     return Plan(seed, features, tuple(steps))
 
 
-class Generator:
+class Generator(CallGenerator):
+    """Makes random steps, and follows their effect on a copy of the model."""
+
     def __init__(self, rng: Random, features: frozenset[str]) -> None:
-        self._rng, self._on = rng, features
-        self._keys = KEYS[: rng.choice([1, 2, 3, 3, 4])]
-        self._gateways = [via for via in ("redis0", "redis1") if via in features]
-        self._kinds = ["string", *[kind for kind in COLLECTIONS if kind in features] * 2]
-        self._short_ttls = rng.choice([[0.05, 0.1], [0.05, 0.4, 2], [2]])
-        self._numbers = count(1)
-        self._guess, self._now = Store(), 0.0
+        super().__init__(rng, features)
+        self._vigilance = rng.choice([0.1, 0.5, 0.9])
+        """How often a step is followed by reads of its keys, which find a wrong TTL or value."""
 
     def steps(self) -> list[Step]:
         """Return the next step, or a few that belong together."""
@@ -87,7 +81,8 @@ class Generator:
             (2, self._read_back),
             (1.5 * ("ttl" in self._on), self._sleep),
             (5 * ("concurrency" in self._on), self._concurrent),
-            (1.2, self._bulk),
+            (1.8, self._bulk),
+            (1.2, self._interrupted),
             (1, self._maintenance),
         ]
         weights, makers = zip(*choices, strict=True)
@@ -95,157 +90,37 @@ class Generator:
         for step in steps:
             for _, action in step.actions:
                 self._note(action)
+        if steps and self._rng.random() < self._vigilance:
+            last = steps[-1].actions[0][1]
+            keys = isinstance(last, Call) and last.keys
+            for key in dict.fromkeys(keys or self._keys):
+                steps += self._inspect(key)
         return steps
+
+    def _inspect(self, key: str) -> list[Step]:
+        entry = self._guess.entries.get(key)
+        if entry is not None and entry.kind == "file":
+            return [*self._read_back(key), Step.of(self._redis(("PTTL", key), user="admin"))]
+        return [Step.of(Call("python", "admin", "get_with_ttl", (key,)))]
 
     def _note(self, action: Call | Event) -> None:
         if isinstance(action, Event):
             self._now += action.args[0] if action.name == "sleep" else 1
-        elif action.op not in ("export", "import_"):
-            args = tuple(None if arg == SEEN else arg for arg in action.args)
-            outcome = Outcome(action._replace(args=args), self._now, self._now, None)
+        elif not action.op.startswith(("export", "import_", "end_", "renew")):
+            seen: Any = dict.fromkeys(KEYS)  # Assume that every condition holds.
+            outcome = Outcome(action.with_versions(seen), self._now, self._now, None)
             self._guess, _ = checker.apply(self._guess, outcome)
         self._now += 0.005
         for key, entry in list(self._guess.entries.items()):
             if entry.deadline is not None and entry.deadline.latest < self._now - 0.3:
                 self._guess.drop(key)
 
-    # Parts of calls
-
-    def _key(self) -> str:
-        return self._rng.choice(self._keys)
-
-    def _value(self) -> str:
-        return self._rng.choice(["v{}", "v{}", "{}", '=v{}, "x"']).format(next(self._numbers))
-
-    def _seconds(self) -> float:
-        return self._rng.choice(self._short_ttls if self._rng.random() < 0.5 else [1000, 5000])
-
-    def _ttl(self) -> Any:
-        return self._rng.choice([None, KEEP, self._seconds()]) if "ttl" in self._on else None
-
-    def _user(self) -> str:
-        return self._rng.choice(
-            ["admin"] * 3 + ["writer", "writer", "reader"] * ("users" in self._on)
-        )
-
-    def _native(self, interfaces: Sequence[str], op: str, *args: Any, user: str = "") -> Call:
-        via = self._rng.choice([each for each in interfaces if each in self._on] or interfaces[:1])
-        return Call(via, user or self._user(), op, args)
-
-    def _redis(self, *commands: Words, user: str = "") -> Call:
-        via = self._rng.choice(self._gateways or ["redis0"])
-        return Call(via, user or self._user(), "redis", commands)
-
-    def _kind(self, key: str) -> str:
-        """Return the type that the key probably has, or sometimes another one."""
-        entry = self._guess.entries.get(key)
-        fits = entry is not None and entry.kind != "file" and self._rng.random() < 0.9
-        return entry.kind if entry and fits else self._rng.choice(self._kinds)
-
-    # Calls
-
-    def _call(self, key: str) -> Call:
-        rng = self._rng
-        if self._gateways and rng.random() < 0.6:
-            keys = [
-                key,
-                *[rng.choice([key, self._key()]) for _ in range(rng.choice([0, 0, 0, 1, 2]))],
-            ]
-            return self._redis(*map(self._command, keys))
-        if "ttl" in self._on and rng.random() < 0.35:
-            return self._native(_ALL, "expire", key, rng.choice([None, *[self._seconds()] * 4]))
-        return rng.choice(self._native_calls(key))
-
-    def _native_calls(self, key: str) -> list[Call]:
-        rng, call, value, ttl = self._rng, self._native, self._value(), self._ttl()
-        calls = [
-            call(_ALL, "get", key),
-            call(_NO_VIEW, "get_with_ttl", key),
-            call(_ALL, "put", key, value, ttl, rng.choice([None, None, 0])),
-            call(_NO_VIEW, "put", key, value, ttl, SEEN),
-            call(_NO_VIEW, "append", key, value, ttl),
-            call(("python", "view"), "modify", key, value),
-            call(_NO_VIEW, "add", key, 7, ttl),
-            call(_NO_VIEW, "delete", key, rng.choice([None, SEEN])),
-            call(_NO_VIEW, "txn", self._key(), SEEN, key, value, ttl, self._key()),
-        ]
-        if "files" in self._on:
-            content = f"f{next(self._numbers)}*{rng.choice([1, 1, 3000, 3000, 3000, 60_000])}"
-            calls += [call(_NO_VIEW, "write_file", key, content)] * 3
-            calls += [
-                call(_NO_VIEW, "read_file", key),
-                call(("python", "http"), "delete_file", key),
-            ]
-        if "locks" in self._on:
-            holder = self._guess.locks.get(key)
-            owner = holder or rng.choice(["ada", "bo"])
-            for op, *args in [("acquire", rng.choice(["ada", "bo"])), ("release", owner)]:
-                calls.append(call(["python"], op, key, *args, user="admin"))
-            calls.append(call(["python"], "fenced_put", key, owner, value, user="admin"))
-        if "siblings" in self._on:
-            calls += [call(_NO_VIEW, "siblings", key), call(_NO_VIEW, "merge", key, value)]
-        return calls
-
-    def _command(self, key: str) -> Words:
-        rng, other = self._rng, self._key()
-        if rng.random() < 0.6:
-            return rng.choice(self._typed_commands(key, other, self._kind(key)))
-        commands: list[Words] = [
-            rng.choice([("DEL", key), ("DEL", key, other)]),
-            rng.choice(
-                [("EXISTS", key), ("EXISTS", key, other), ("TYPE", key), ("MGET", key, other)]
-            ),
-            ("RENAME", key, other),
-            rng.choice([("COPY", key, other), ("COPY", key, other, "REPLACE")]),
-            rng.choice([("SET", key, self._value()), ("MSET", key, self._value(), other, "m")]),
-        ]
-        if "ttl" in self._on:
-            ms = str(int(self._seconds() * 1000))
-            commands += [("PEXPIRE", key, ms)] * 3 + [("PTTL", key), ("PERSIST", key)]
-            commands.append(("PEXPIRE", key, ms, rng.choice(["NX", "XX", "GT", "LT"])))
-        return rng.choice(commands)
-
-    def _typed_commands(self, key: str, other: str, kind: str) -> list[Words]:
-        rng, value, number = self._rng, self._value(), str(next(self._numbers))
-        members = [f"m{n}" for n in rng.sample(range(40), rng.choice([1, 2, 12, 25]))]
-        some, read = str(rng.choice([1, 3, 30])), read_all(key, kind)
-        if kind == "string":
-            ms = str(int(self._seconds() * 1000))
-            timed = [("SET", key, value, "PX", ms), ("GETEX", key, "PX", ms)] * ("ttl" in self._on)
-            option = rng.choice(["NX", "XX", "KEEPTTL"])
-            writes = [("SET", key, value, option), ("APPEND", key, number), ("INCRBY", key, "3")]
-            return [read, ("GETDEL", key), *writes, *timed]
-        add, *rest = {
-            "hash": [
-                ("HSET", key, *[word for member in members for word in (member, value)]),
-                ("HDEL", key, *members),
-            ],
-            "set": [
-                ("SADD", key, *members),
-                ("SREM", key, *members),
-                ("SUNIONSTORE", *rng.sample([key, other], 2)),
-            ],
-            "list": [
-                ("RPUSH", key, *[member + value for member in members]),
-                ("LPOP", key, some),
-                ("RPOPLPUSH", key, other),
-            ],
-            "zset": [
-                ("ZADD", key, *[word for member in members for word in (number, member)]),
-                ("ZPOPMIN", key, some),
-                ("ZRANGESTORE", *rng.sample([key, other], 2), "0", "-1"),
-            ],
-            "stream": [("XADD", key, number, "field", value * 9), ("XTRIM", key, "MAXLEN", some)],
-        }[kind]
-        return [add, add, add, read, *rest]
-
-    # Steps
-
     def _read_back(self, key: str = "") -> list[Step]:
         key = key or self._key()
         entry = self._guess.entries.get(key)
         if entry is not None and entry.kind == "file":
-            return [Step.of(self._native(_NO_VIEW, "read_file", key, user="admin"))]
+            split_at = self._rng.choice([0, 3, 20_000]) if entry.deadline is None else 0
+            return [Step.of(self._native(NO_VIEW, "read_file", key, split_at, user="admin"))]
         commands = read_all(key, entry.kind if entry else "string"), ("PTTL", key)
         return [Step.of(self._redis(words, user="admin")) for words in commands]
 
@@ -262,7 +137,7 @@ class Generator:
             if _may_overlap([*calls, call]):
                 calls.append(call)
         actions: list[tuple[float, Call | Event]] = [(rng.uniform(0, 0.006), c) for c in calls]
-        events = [self._event(name, key) for name in ("sweep", "move_shard") if name in self._on]
+        events = [self._event(name, key) for name in _DURING_CALLS if name in self._on]
         if "failover" in self._on and all(call.via not in ("http", "grpc") for call in calls):
             events.append(self._event("failover", key))
         victim = calls[0].via
@@ -272,7 +147,10 @@ class Generator:
             pause = Event("pause_gateway", (victim, round(rng.choice(self._short_ttls) * 1.2, 3)))
             actions = [(0, calls[0]), (paused_at, pause)]
             actions += [(paused_at + rng.uniform(0, 0.006), call) for call in calls[1:]]
-        elif events and rng.random() < 0.2:
+        elif events and rng.random() < 0.3:
+            # The calls are spread over the event's phases, or they all meet the same one.
+            start, spread = rng.choice([0, rng.uniform(0, 0.08)]), rng.choice([0.006, 0.06])
+            actions = [(start + rng.uniform(0, spread), call) for call in calls]
             actions.append((rng.uniform(0, 0.006), rng.choice(events)))
         step = Step(tuple((round(delay, 5), action) for delay, action in actions))
         for call in calls:
@@ -283,16 +161,45 @@ class Generator:
         rng, call, key = self._rng, self._native, self._key()
         prefix = rng.choice(["app/", "app/", "etc/"])
         choices = [
-            [call(_ALL, "list_keys", rng.choice([prefix, ""]))],
-            [call(_ALL, "delete_many", *dict.fromkeys([key, self._key()]))],
+            [call(NATIVE, "list_keys", rng.choice([prefix, ""]))],
+            [call(NATIVE, "delete_many", *dict.fromkeys([key, self._key()]))],
             [self._redis(("KEYS", rng.choice([prefix, ""]) + "*"))],
+            [
+                call(
+                    NO_VIEW,
+                    "scan",
+                    rng.choice([prefix, ""]),
+                    rng.random() < 0.5,
+                    self._consistency(),
+                )
+            ],
+            [
+                call(
+                    ("python", "view"),
+                    "put_many",
+                    self._value(),
+                    self._ttl(),
+                    *self._some_keys(key),
+                    user="admin",
+                )
+            ],
+            [call(["python"], "get_many", *self._some_keys(key))],
         ]
+        if "files" in self._on:
+            choices.append([call(("python", "http"), "list_files", prefix)])
+        if "change_feeds" in self._on:
+            watcher = "reader" if prefix == "app/" and "users" in self._on else "admin"
+            choices += [[Call("python", watcher, "watch_prefix", (prefix,))]] * 5
+            choices += [[Call("python", "admin", "get_cached", (key,))]] * 4
+        if "databases" in self._on and self._gateways:
+            choices += [self._in_database_1(key)] * 2
         if "prefix_deletes" in self._on:
             request = rng.choice(["kv?prefix={}", "kv/{}", "ttl/{}", "files/{}"])
             target = prefix if "prefix" in request else key
             place = rng.choice(["body", "header"])
             choices += [
-                [call(_NO_VIEW, "delete_prefix", prefix, rng.random() < 0.3)],
+                [call(NO_VIEW, "delete_prefix", prefix, rng.random() < 0.3)],
+                [call(NO_VIEW, "delete_range", *sorted(rng.sample(_BOUNDS, 2)))],
                 [Call("http", "admin", "misplace_option", (f"DELETE /{request}", target, place))],
                 *[[self._redis(("FLUSHDB",))]] * (rng.random() < 0.3),
             ]
@@ -314,11 +221,44 @@ class Generator:
         if "siblings" in self._on:
             arguments = (
                 rng.choice(KEYS[:2]),
-                self._value(),
+                rng.choice([None, *[self._value()] * 3]),
                 rng.choice([None, *[self._value()] * 2]),
             )
             choices += [[Call("http", "admin", "hinted_put", arguments)]] * 2
         return [Step.of(each) for each in rng.choice(choices)]
+
+    def _in_database_1(self, key: str) -> list[Call]:
+        """Move a key to another database, use both, and move it back."""
+        rng, moved = self._rng, DATABASE_1 + key
+        entry = self._guess.entries.get(key)
+        between = [
+            read_all(moved, entry.kind if entry else "string"),
+            ("PTTL", moved),
+            self._command(key),
+            ("KEYS", "*"),
+            *[rng.choice([("FLUSHDB",), ("FLUSHDB", DATABASE_1)])] * ("prefix_deletes" in self._on),
+        ]
+        commands = [("MOVE", key, moved), *rng.sample(between, 2), ("MOVE", moved, key)]
+        return [self._redis(words, user="admin") for words in commands[: rng.choice([3, 4, 4])]]
+
+    def _interrupted(self) -> list[Step]:
+        """Return a task of two calls, with other calls and perhaps maintenance between them."""
+        rng, key, value = self._rng, self._key(), self._value()
+        tasks = {
+            "files": [
+                ("begin_upload", self._content(), self._condition()),
+                ("end_upload", rng.random() < 0.8),
+            ],
+            "leases": [("lease", value, 9000), ("end_lease",)],
+            "siblings": [("begin_merge",), ("end_merge", value)],
+        }
+        if not (names := [name for name in tasks if name in self._on]):
+            return []
+        name = rng.choice(names)
+        via = rng.choice(["python", "http"]) if name == "siblings" else "python"
+        begin, end = [Step.of(Call(via, "admin", op, (key, *args))) for op, *args in tasks[name]]
+        between = [Step.of(self._call(key)) for _ in range(rng.choice([0, 1, 2]))]
+        return [begin, *between, *(self._maintenance() if rng.random() < 0.3 else []), end]
 
     def _maintenance(self) -> list[Step]:
         names = [name for name in EVENTS if name in self._on and name != "pause_gateway"]
@@ -328,6 +268,8 @@ class Generator:
         rng = self._rng
         arguments: dict[str, tuple[Any, ...]] = {
             "move_shard": (key,),
+            "install_snapshot": (key,),
+            "restart_cluster": (rng.choice(["kill", "crash"]),),
             "failover": (key, rng.choice(["kill", "crash"])),
             "jump_clock": (rng.choice(["redis0", "redis1", key]), rng.choice([-7200, 7200])),
             "restart_gateway": (rng.choice(["redis0", "redis1"]),),
@@ -337,15 +279,18 @@ class Generator:
 
 def _may_overlap(calls: Sequence[Call]) -> bool:
     """Return whether the manual promises that these calls are atomic with respect to each other."""
-    ops = {call.op for call in calls}
-    commands = [words for call in calls if call.op == "redis" for words in call.args]
+    ops = {each.op for call in calls for each in (call, *call.parts)}
+    commands = [words for call in calls if call.op in REDIS_OPS for words in call.args]
     # Merges and locks take several calls, and an append needs to know that its key is a string.
-    if ops & {"siblings", "merge", "acquire", "release", "append", "modify"}:
+    if ops & {"siblings", "merge", "acquire", "release", "holder", "append", "modify", "once"}:
         return False
     if any(words[0] in ("EXISTS", "MGET") and len(words) > 2 for words in commands):
         return False
     reads_ttl = any(
-        words[0] in ("RENAME", "COPY", "PERSIST", "PTTL") or (words[0] == "PEXPIRE" and words[3:])
+        words[0] in ("RENAME", "RENAMENX", "COPY", "PERSIST", "PTTL")
+        or (words[0] == "PEXPIRE" and words[3:])
         for words in commands
     )
-    return not (reads_ttl and "expire" in ops)  # A native TTL change makes no new version.
+    return not (
+        reads_ttl and ops & {"expire", "renew"}
+    )  # A native TTL change makes no new version.

@@ -26,7 +26,8 @@ from tests.support.redis_gateways import gateway
 from tests.support.redis_mirror import connected
 
 REAL_FEATURES: Final = frozenset(FEATURES) - {
-    *("users", "siblings", "collect_files", "jump_clock", "pause_gateway", "backup_and_restore")
+    *("users", "siblings", "collect_files", "jump_clock", "pause_gateway", "backup_and_restore"),
+    *("restart_cluster", "install_snapshot", "lose_messages"),
 }
 """The others need virtual time, a simulated network, or more than a short run."""
 TINY_SEGMENTS: Final = (
@@ -41,8 +42,7 @@ class RealDeployment:
 
     def __init__(self, cluster: Cluster, kv: aio.Store, channel: grpc.aio.Channel) -> None:
         self._cluster, self.admin, self._channel = cluster, kv, channel
-        self._files = frontends.Files(cluster.directory, self._export_native)
-        self.held_locks: dict[tuple[str, str], Any] = {}
+        self.clients = frontends.ClientState(cluster.directory, self._export_native)
         self._gateways: dict[str, tuple[ExitStack, str]] = {}
         self._watchers: dict[str, redis.Redis] = {}
         self._one_command = asyncio.Lock()
@@ -62,23 +62,18 @@ class RealDeployment:
             for via in ("redis0", "redis1"):  # One at a time: `free_port` is not thread-safe.
                 await deployment.restart_gateway(via)
             yield deployment
-            for held in deployment.held_locks.values():
-                await held.release()
+            await deployment.clients.close()
 
     # Calls
 
     def frontend(self, call: Call) -> Any:
         match call.via:
             case "python":
-                return (
-                    self
-                    if call.op == "import_"
-                    else frontends.Python(self.admin, self._files, self.held_locks)
-                )
+                return self if call.op == "import_" else frontends.Python(self.admin, self.clients)
             case "view":
                 return frontends.View(self.admin)
             case "http":
-                return frontends.Http(partial(asyncio.to_thread, self._http))
+                return frontends.Http(partial(asyncio.to_thread, self._http), self.clients.pending)
             case "grpc":
                 return frontends.Grpc(self._grpc)
         is_watcher = call.op in ("watch", "exec_watched")
@@ -128,7 +123,7 @@ class RealDeployment:
         await self._cli("export", prefix, str(directory), *["--keep-ttl"] * keep_ttl)
 
     async def import_(self, prefix: str) -> None:
-        await self._cli("import", str(self._files.last), "--prefix", prefix)
+        await self._cli("import", str(self.clients.last_export), "--prefix", prefix)
 
     # Events
 

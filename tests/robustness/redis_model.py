@@ -9,7 +9,8 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from tests.robustness.model import DENIED, KEEP, ROUNDING_SECONDS, Between, Error, Store, expire
+from tests.robustness.model import DATABASE_1, DENIED, KEEP, ROUNDING_SECONDS, Between, Error, Store
+from tests.robustness.native_model import expire
 
 ERR: Final = Error("ERR")
 WRONGTYPE: Final = Error("WRONGTYPE")
@@ -58,6 +59,10 @@ def redis(store: Store, *commands: Sequence[str]) -> Any:
         if (before or ())[:3] != store.entries.get(key, ())[:3]:
             raise DENIED
     return reply
+
+
+script = redis
+"""Run the commands in a Lua script."""
 
 
 def _run(store: Store, words: Sequence[str], observed: Any) -> Any:
@@ -189,7 +194,7 @@ def _persist(store: Store, key: str) -> int:
 
 
 def _copy_key(store: Store, source: str, target: str) -> None:
-    kind, value, deadline, _ = store.entries[source]
+    kind, value, deadline, *_ = store.entries[source]
     if kind == "file":
         raise WRONGTYPE
     if deadline is not None:  # The TTL is read first, and starts again when it is written.
@@ -209,6 +214,24 @@ def _rename(store: Store, source: str, target: str) -> str:
 
 
 @_command(slice(2))
+def _renamenx(store: Store, source: str, target: str) -> int:
+    if store.get(source) and store.get(target):
+        return 0
+    return int(_rename(store, source, target) == "OK")
+
+
+@_command(slice(2))
+def _move(store: Store, source: str, target: str) -> int:
+    """Move a key to the other database. The front end turns `target` into that one's number."""
+    return _renamenx(store, source, target) if store.get(source) else 0
+
+
+@_command(slice(None))
+def _unlink(store: Store, *keys: str) -> int:
+    return _del(store, *keys)
+
+
+@_command(slice(2))
 def _copy(store: Store, source: str, target: str, replace: str = "") -> int:
     if source == target:
         raise ERR
@@ -220,16 +243,18 @@ def _copy(store: Store, source: str, target: str, replace: str = "") -> int:
 
 @_command(slice(0), writes=False)
 def _keys(store: Store, pattern: str) -> Unordered:
-    return Unordered([key for key in store.keys(pattern[:-1]) if not RESERVED.fullmatch(key)])
+    keys = [key for key in store.keys(pattern[:-1]) if not RESERVED.fullmatch(key)]
+    return Unordered([key for key in keys if not key.startswith(DATABASE_1)])
 
 
 @_command(slice(0))
-def _flushdb(store: Store) -> str:
-    """Database 0 is the whole store, including its locks and siblings."""
+def _flushdb(store: Store, database: str = "") -> str:
+    """Database 0 is the rest of the store, including its locks and siblings."""
     store.authorize("", write=True)
-    for key in _keys(store, "*").items:
+    for key in store.keys(database) if database else _keys(store, "*").items:
         store.delete(key)
-    store.locks, store.siblings = {}, frozenset()
+    if not database:
+        store.locks, store.siblings = {}, frozenset()
     return "OK"
 
 
@@ -260,6 +285,23 @@ def _mset(store: Store, *words: str) -> str:
     for key, value in zip(words[::2], words[1::2], strict=True):
         store.put(key, "string", value)
     return "OK"
+
+
+@_command(slice(None, None, 2))
+def _msetnx(store: Store, *words: str) -> int:
+    return 0 if _exists(store, *words[::2]) else int(_mset(store, *words) == "OK")
+
+
+@_command()
+def _psetex(store: Store, key: str, ms: str, value: str) -> str | None:
+    return _set(store, key, value, "PX", ms)
+
+
+@_command()
+def _getset(store: Store, key: str, value: str) -> Any:
+    old = _get(store, key)
+    _set(store, key, value)
+    return old
 
 
 @_command()
@@ -310,6 +352,18 @@ def _hdel(store: Store, key: str, *fields: str) -> int:
     return len(old) - len(new)
 
 
+@_command()
+def _hincrby(store: Store, key: str, field: str, number: str) -> int:
+    total = _integer(dict(_read(store, key, "hash")).get(field, "0")) + int(number)
+    _hset(store, key, field, str(total))
+    return total
+
+
+@_command(writes=False)
+def _hlen(store: Store, key: str) -> int:
+    return len(_read(store, key, "hash"))
+
+
 @_command(writes=False)
 def _hgetall(store: Store, key: str) -> Unordered:
     return Unordered(_flat(_read(store, key, "hash")), 2)
@@ -330,6 +384,29 @@ def _srem(store: Store, key: str, *members: str) -> int:
     old = _read(store, key, "set")
     _update(store, key, "set", old - {*members})
     return len(old & {*members})
+
+
+@_command(slice(2))
+def _smove(store: Store, source: str, target: str, member: str) -> int:
+    if not (members := _read(store, source, "set")):
+        return 0
+    _read(store, target, "set")
+    if member in members and source != target:
+        _srem(store, source, member)
+        _sadd(store, target, member)
+    return int(member in members)
+
+
+@_command(writes=False)
+def _scard(store: Store, key: str) -> int:
+    return len(_read(store, key, "set"))
+
+
+@_command(slice(None))
+def _sdiffstore(store: Store, target: str, source: str, other: str) -> int:
+    rest = _read(store, source, "set") - _read(store, other, "set")
+    _replace(store, target, "set", rest)
+    return len(rest)
 
 
 @_command(writes=False)
@@ -372,6 +449,29 @@ def _rpoplpush(store: Store, source: str, target: str) -> str | None:
     return items[-1]
 
 
+@_command(slice(2))
+def _brpoplpush(store: Store, source: str, target: str, timeout: str) -> str | None:
+    return _rpoplpush(store, source, target)
+
+
+@_command()
+def _lpush(store: Store, key: str, *items: str) -> int:
+    new = items[::-1] + _read(store, key, "list")
+    _update(store, key, "list", new)
+    return len(new)
+
+
+@_command()
+def _ltrim(store: Store, key: str, first: str, last: str) -> str:
+    _update(store, key, "list", _read(store, key, "list")[int(first) : int(last) + 1])
+    return "OK"
+
+
+@_command(writes=False)
+def _llen(store: Store, key: str) -> int:
+    return len(_read(store, key, "list"))
+
+
 @_command(writes=False)
 def _lrange(store: Store, key: str, *everything: str) -> list[str]:
     return list(_read(store, key, "list"))
@@ -393,6 +493,14 @@ def _zpopmin(store: Store, key: str, count: str) -> list[str]:
     old = _read(store, key, "zset")
     _update(store, key, "zset", old[int(count) :])
     return _flat(old[: int(count)])
+
+
+@_command()
+def _zrem(store: Store, key: str, *members: str) -> int:
+    old = _read(store, key, "zset")
+    new = tuple(pair for pair in old if pair[0] not in members)
+    _update(store, key, "zset", new)
+    return len(old) - len(new)
 
 
 @_command(writes=False)

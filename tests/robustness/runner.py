@@ -8,22 +8,28 @@ from typing import Any, Final, Protocol
 from shardkv.client.clerk import Clerk
 from shardkv.errors import LockLost, OutcomeUnknown, ShardKVError
 from shardkv.node.error_types import error_type
+from tests.robustness.calls import COLLECTIONS, read_all
 from tests.robustness.checker import Checker, Violation
-from tests.robustness.frontends import Versioned, visible
-from tests.robustness.generator import COLLECTIONS, read_all
+from tests.robustness.frontends import ClientState
+from tests.robustness.frontends.replies import Versioned, visible
 from tests.robustness.model import MISMATCH, Entry, Error, Store
 from tests.robustness.redis_model import RESERVED
-from tests.robustness.steps import BYSTANDERS, SEEN, UNKNOWN, Call, Event, Outcome, Plan, Step
+from tests.robustness.steps import BYSTANDERS, UNKNOWN, Call, Event, Outcome, Plan, Step
 
 STEP_SECONDS_MAX: Final = 200.0
 DISRUPTIONS: Final = {
     **dict.fromkeys(("move_shard", "failover", "jump_clock", "hinted_put"), 1.0),
-    "backup_and_restore": 65.0,
+    **dict.fromkeys(("install_snapshot", "lose_messages"), 1.0),
+    **dict.fromkeys(("backup_and_restore", "restart_cluster"), 65.0),
 }
 """Actions that postpone expiry, and how much they may add to a TTL beyond their own duration."""
 _FEATURE_OF: Final = {
     **dict.fromkeys(("hinted_put", "merge"), "siblings"),
-    **dict.fromkeys(("acquire", "fenced_put"), "locks"),
+    **dict.fromkeys(("acquire", "fenced"), "locks"),
+    **dict.fromkeys(("watch_prefix", "get_cached"), "change_feeds"),
+    "once": "idempotency",
+    "lease": "leases",
+    "script": "scripts",
     **dict.fromkeys(("export", "import_"), "exports"),
     "delete_prefix": "prefix_deletes",
     "watch": "watch",
@@ -35,7 +41,7 @@ class Deployment(Protocol):
     """A running cluster with two gateways. It also has a coroutine method for each event."""
 
     admin: Clerk
-    held_locks: dict[tuple[str, str], Any]
+    clients: ClientState
 
     def frontend(self, call: Call) -> Any:
         """Return the object from `frontends.py` that makes this call."""
@@ -72,12 +78,19 @@ class Runner:
     async def run(self, plan: Plan) -> None:
         """Raise `Violation` at the first outcome that the model does not allow."""
         for step in plan.steps:
-            if step == Step.of(Event("backup_and_restore")):  # Holders use the old cluster.
-                for lock in list(self._deployment.held_locks):
-                    await self._run_step(Step.of(Call("python", "admin", "release", lock)))
+            if step == Step.of(Event("backup_and_restore")):
+                await self._finish_open_tasks()  # Their clients use the old cluster.
             await self._run_step(step, plan.features)
             self.position += 1
+        await self._finish_open_tasks()
         await self._audit()
+
+    async def _finish_open_tasks(self) -> None:
+        clients = self._deployment.clients
+        calls = [("release", lock) for lock in clients.locks]
+        calls += [("end_lease", (key,)) for purpose, key in clients.pending if purpose == "lease"]
+        for op, args in calls:
+            await self._run_step(Step.of(Call("python", "admin", op, args)))
 
     async def _run_step(self, step: Step, features: frozenset[str] = frozenset()) -> None:
         actions = [(delay, action) for delay, action in step.actions if self._is_possible(action)]
@@ -100,11 +113,18 @@ class Runner:
         if isinstance(action, Event):
             return True
         states, (key, *rest) = self._checker.states, action.args
+        clients = self._deployment.clients
+        for part in action.parts:  # Appending bytes damages a Redis collection.
+            if part.op in ("append", "modify") and self._kinds(part.args[0]) - {"string", "file"}:
+                return False
         match action.op:
-            case "append" | "modify":  # Appending bytes damages a Redis collection.
-                return self._kinds(key) <= {"string", "file"}
-            case "acquire" | "release" | "fenced_put":
-                return ((key, rest[0]) in self._deployment.held_locks) != (action.op == "acquire")
+            case "acquire" | "release" | "revoke" | "fenced":
+                return ((key, rest[0]) in clients.locks) != (action.op == "acquire")
+            case "end_upload" | "end_lease" | "end_merge":
+                return (action.op.removeprefix("end_"), key) in clients.pending
+            case "renew":  # The model does not know the full TTL of a copied or imported key.
+                entries = [store.entries.get(key) for store in states]
+                return all(not e or not e.deadline or e.duration for e in entries)
             case "import_":  # With a prefix, repeated imports would multiply the keys.
                 export = states[0].exported
                 return export is not None and not (
@@ -134,14 +154,13 @@ class Runner:
                 self._watcher = ""
             await getattr(self._deployment, action.name)(*action.args)
             return None
-        args = [self._seen.get(action.args[0], 0) if arg == SEEN else arg for arg in action.args]
-        call, began = action._replace(args=tuple(args)), self._time()
+        call, began = action.with_versions(self._seen), self._time()
         if call.op == "watch":
             self._watcher = call.via
         result, version = await self._call(call), None
         if isinstance(result, Versioned):
             result, version = result
-            self._seen[args[0]] = version
+            self._seen[call.args[0]] = version
         return Outcome(call, began, self._time(), result, version)
 
     async def _call(self, call: Call) -> Any:
@@ -173,6 +192,9 @@ class Runner:
                     await call(via, "redis", read_all(key, kind))
         for key in sorted({key for key, _ in store.siblings}):
             await call("python", "siblings", key)
+        for purpose, key in list(self._deployment.clients.pending):
+            if purpose == "watch":
+                await call("python", "watch_prefix", key)
         await self._check_for_leaks()
 
     async def _check_for_leaks(self) -> None:
@@ -196,6 +218,9 @@ class Runner:
                 prefix = action.args[0] if action.op in ("delete_prefix", "export") else ""
                 keys = list(action.keys or [key for key in entries if key.startswith(prefix)])
                 features = {action.via, _FEATURE_OF.get(action.op, "")}
+                features |= (
+                    {"databases"} if action.op == "redis" and action.args[0][0] == "MOVE" else set()
+                )
                 features |= {"users"} if action.user != "admin" else set()
             for key in filter(entries.__contains__, keys):
                 entry = entries[key]

@@ -15,14 +15,19 @@ import pytest
 from labrpc.errors import RpcError
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import process_context
+from labrpc.sim.network import HEALTHY
 from raft.host.host import CompactionConfig
 from shardkv.access.table import UserIndex, UserTable
 from shardkv.access.tokens import Credential
 from shardkv.cli.export_command import ExportWriter, write_rows
+from shardkv.client import import_export, range_delete
 from shardkv.client.clerk import Clerk
 from shardkv.client.export_listing import unlisted_siblings
+from shardkv.client.recipes import files
 from shardkv.errors import NotLoggedIn
 from shardkv.hinted_handoff.service import HintedHandoffService
+from shardkv.http import files as http_files
+from shardkv.migration import driver as migration_driver
 from shardkv.node import file_gc
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.grpc_kv import TypedAuthenticator
@@ -36,6 +41,7 @@ from tests.robustness import frontends
 from tests.robustness.model import PERMISSIONS, Error
 from tests.robustness.steps import Call, Plan
 from tests.support import redis_cluster
+from tests.support.blocking_process import BlockingProcess
 from tests.support.http import SimFront, silent
 from tests.support.limited_users import Judged
 from tests.support.redis_keys import use_tiny_segments
@@ -66,6 +72,7 @@ def small_thresholds(plan: Plan) -> Iterator[None]:
     rng = Random(f"thresholds/{plan.seed}")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(asyncio, "to_thread", on_the_loop)  # The simulator has no threads.
+        patch.setattr(asyncio, "create_subprocess_exec", BlockingProcess.create)  # For Lua.
         if "tiny_segments" in plan.features:
             use_tiny_segments(patch, inline_bytes=rng.choice([30, 200]))
             patch.setattr(segment_staging, "UNSTAGED_MAX", rng.choice([2, 32]))
@@ -73,6 +80,14 @@ def small_thresholds(plan: Plan) -> Iterator[None]:
             # A collection that keeps its segments in a rename needs permission for its old name.
             if "users" not in plan.features and rng.random() < 0.5:
                 patch.setattr(key_commands, "MOVED_BYTES_MAX", 0)
+        for module in (files, http_files):
+            patch.setattr(module, "CHUNK_BYTES", 16 * 1024)
+        patch.setattr(files, "INLINE_BYTES_MAX", 100)
+        if rng.random() < 0.7:
+            patch.setattr(migration_driver, "BATCH_ROWS", 2)
+            patch.setattr(import_export, "BATCH_ROWS", rng.choice([1, 3]))
+            patch.setattr(range_delete, "FIRST_STEP_KEYS", 1)
+            patch.setattr(range_delete, "STEP_KEYS", 2)
         if "sweep" in plan.features:
             patch.setattr(segment_gc, "SWEEP_SECONDS", 2.0)
             patch.setattr(segment_gc, "SECOND_LOOK_SECONDS", 1.0)
@@ -88,8 +103,7 @@ class SimulatedDeployment:
     def __init__(self, plan: Plan, directory: Path) -> None:
         self._plan, self._directory = plan, directory
         self._loop: Any = asyncio.get_running_loop()
-        self._files = frontends.Files(directory, self._export_native)
-        self.held_locks: dict[tuple[str, str], Any] = {}
+        self.clients = frontends.ClientState(directory, self._export_native)
         self._gateways: dict[str, _Gateway] = {}
         self._clerks: dict[str, Clerk] = {}
         self._clusters = 0
@@ -122,8 +136,7 @@ class SimulatedDeployment:
         self._gateways = {via: await _Gateway.started(self, via) for via in ("redis0", "redis1")}
 
     async def close(self) -> None:
-        for name, owner in list(self.held_locks):
-            await self.held_locks.pop((name, owner)).release()
+        await self.clients.close()
         for gateway in self._gateways.values():
             await gateway.close()
         await self._front.close()
@@ -159,11 +172,11 @@ class SimulatedDeployment:
             return self
         match call.via:
             case "python":
-                return frontends.Python(self._clerks[call.user], self._files, self.held_locks)
+                return frontends.Python(self._clerks[call.user], self.clients)
             case "view":
                 return frontends.View(self._clerks[call.user])
             case "http":
-                return frontends.Http(partial(self._http, call.user))
+                return frontends.Http(partial(self._http, call.user), self.clients.pending)
             case "grpc":
                 return frontends.Grpc(partial(self._grpc, call.user))
         is_watcher = call.op in ("watch", "exec_watched")
@@ -196,7 +209,7 @@ class SimulatedDeployment:
         with ExportWriter(directory, prefix.encode(), keep_ttl=keep_ttl) as writer:
             await write_rows(self.admin, rows(), writer, keep_ttl=keep_ttl)
 
-    async def hinted_put(self, key: str, value: str, rival: str | None) -> None:
+    async def hinted_put(self, key: str, value: str | None, rival: str | None) -> None:
         node, network = self.cluster.nodes["n1"], self.cluster.network
         others = [each.address for each in self.cluster.nodes.values() if each is not node]
         await asyncio.sleep(0.5)  # The node's replica applies the latest write.
@@ -204,7 +217,8 @@ class SimulatedDeployment:
         await asyncio.sleep(2.5)
         if rival is not None:
             await self.admin.put(key, rival, timeout=TIMEOUT_SECONDS)
-        request = "PUT", f"/kv/{key}?consistency=one", value.encode()
+        method = "DELETE" if value is None else "PUT"
+        request = method, f"/kv/{key}?consistency=one", (value or "").encode()
         response = await self._http("admin", *request, {"content-type": "application/octet-stream"})
         assert response.status == 202, response
         network.heal()
@@ -241,16 +255,52 @@ class SimulatedDeployment:
         await self._settle()
 
     async def failover(self, key: str, how: str) -> None:
-        leader = await self._leader_of(key)
-        getattr(leader, how)()
-        if leader.name == "n1":
+        await self._restart([await self._leader_of(key)], how)
+
+    async def restart_cluster(self, how: str) -> None:
+        await self._restart(list(self.cluster.nodes.values()), how)
+        await self.admin.count(timeout=TIMEOUT_SECONDS)  # Every group has a leader again.
+
+    async def _restart(self, nodes: list[SimNode], how: str) -> None:
+        has_front = self.cluster.nodes["n1"] in nodes
+        for node in nodes:
+            getattr(node, how)()
+        if has_front:
             await self._front.close()
         await asyncio.sleep(1.5)
-        await leader.start()
-        if leader.name == "n1":
+        for node in nodes:
+            await node.start()
+        if has_front:
             self._front = self._new_front()
         await asyncio.sleep(0.5)
         await self._settle()
+
+    async def install_snapshot(self, key: str) -> None:
+        """Make a follower fall behind the log, catch up from a snapshot, and become the leader."""
+        (_, gid), leader = await self._place_of(key), await self._leader_of(key)
+        follower = self.cluster.nodes["n3" if leader.name == "n2" else "n2"]
+        follower.kill()
+        await asyncio.sleep(1.5)
+        for _ in range(45):
+            await self.admin.delete("{" + key + "}" if "{" not in key else key + "/absent")
+        await asyncio.gather(
+            *[node.flush() for node in self.cluster.nodes.values() if node.running]
+        )
+        await follower.start()
+        target = next(each.id for each in self.cluster.voters(gid) if each.node == follower.name)
+        while (leader := await self._leader_of(key)) is not follower:
+            await asyncio.sleep(0.5)
+            next(
+                r for n, r in self.cluster.replicas() if n is leader and r.record.gid == gid
+            ).transfer(target)
+            await asyncio.sleep(0.2)
+        await self._settle()
+
+    async def lose_messages(self) -> None:
+        faults = HEALTHY.with_(loss=0.2, duplication=0.2, reordering=0.2)
+        self.cluster.network.set_faults(faults)
+        await asyncio.sleep(0.15)
+        self.cluster.network.set_faults(HEALTHY)
 
     async def jump_clock(self, where: str, seconds: float) -> None:
         """Set the clock of a gateway, or that of a key's leader."""

@@ -1,17 +1,25 @@
 """The steps of a workload. They are plain data, so any sublist of a plan is a plan too."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from tests.robustness import redis_model
 
+KEYS: Final = ("app/a", "app/b", "etc/app/a", "app/{tag}c")
 SEEN: Final = "seen"
-"""Stands for the last version that any client has seen for the key in the preceding argument."""
+"""Stands for the last version that any client has seen for the key that the argument is about."""
+REDIS_OPS: Final = ("redis", "script", "exec_watched")
+"""The operations whose arguments are Redis commands."""
 _KEY_ARGUMENTS: Final = {
-    "delete_many": slice(None),
+    **dict.fromkeys(("delete_many", "snapshot", "get_many"), slice(None)),
     "misplace_option": slice(1, 2),
+    "put_many": slice(2, None),
 }
-_WHOLE_STORE: Final = ("list_keys", "delete_prefix", "export", "import_", "exec_watched")
+_WHOLE_STORE: Final = (
+    *("list_keys", "scan", "list_files", "watch_prefix", "delete_prefix", "delete_range"),
+    *("export", "import_", "exec_watched"),
+)
 
 
 class Call(NamedTuple):
@@ -28,15 +36,50 @@ class Call(NamedTuple):
         """The keys that the call names, or None if it may use any key."""
         if self.op in _WHOLE_STORE:
             return None
-        if self.op == "redis":
+        if self.op in REDIS_OPS:
             return tuple(key for words in self.args for key in redis_model.keys_of(words)) or None
-        if self.op == "txn":
-            return self.args[0], self.args[2], self.args[5]
+        if self.op in ("txn", "batch"):
+            return tuple(each[1] for part in self.args for each in part)
+        if self.op == "fenced":
+            return self._replace(op=self.args[2], args=self.args[3:]).keys
         return self.args[_KEY_ARGUMENTS.get(self.op, slice(1))]
 
+    @property
+    def parts(self) -> list["Call"]:
+        """The simple operations that this call consists of or wraps."""
+        match self.op:
+            case "txn" | "batch":
+                inner = self.args[-1]
+            case "fenced":
+                inner = [self.args[2:]]
+            case "once":
+                inner = [(self.args[2], self.args[0], *self.args[3:])]
+            case _:
+                return [self]
+        calls = [self._replace(op=op, args=tuple(args)) for op, *args in inner]
+        return [part for call in calls for part in call.parts]
+
+    def with_versions(self, seen: Mapping[str, int]) -> "Call":
+        """Return the call with a version in place of each `SEEN`."""
+
+        def resolve(args: tuple[Any, ...]) -> tuple[Any, ...]:
+            key, resolved = "", []
+            for arg in args:
+                key = arg if arg in KEYS else key
+                is_nested = isinstance(arg, tuple)
+                resolved.append(
+                    resolve(arg) if is_nested else seen.get(key, 0) if arg == SEEN else arg
+                )
+            return tuple(resolved)
+
+        return self._replace(args=resolve(self.args))
+
     def __str__(self) -> str:
-        if self.op in ("redis", "exec_watched"):
-            text = "; ".join(" ".join(words) for words in self.args)
+        if self.op in REDIS_OPS:
+            text = (
+                "; ".join(" ".join(words) for words in self.args).encode("unicode_escape").decode()
+            )
+            text = f"in a script: {text}" if self.op == "script" else text
         else:
             text = f"{self.op}({', '.join(map(repr, self.args))})"
         return f"{self.via} as {self.user}: {text:.200}"

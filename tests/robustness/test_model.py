@@ -9,16 +9,19 @@ import pytest
 import redis
 
 from tests.robustness import redis_model
+from tests.robustness.calls import COLLECTIONS
 from tests.robustness.checker import Checker, Violation
 from tests.robustness.frontends import Redis, ask_redis_py
-from tests.robustness.generator import COLLECTIONS, generate
+from tests.robustness.generator import generate
 from tests.robustness.steps import UNKNOWN, Call, Outcome
 from tests.support.redis_wire import real_server
 
-REDIS_FEATURES = (*COLLECTIONS, "redis0", "ttl", "prefix_deletes")
+REDIS_FEATURES = (*COLLECTIONS, "redis0", "ttl", "prefix_deletes", "scripts", "databases")
 
 
-@pytest.mark.parametrize("name", ["model", "redis_model", "checker", "steps", "generator"])
+@pytest.mark.parametrize(
+    "name", ["model", "native_model", "redis_model", "checker", "steps", "calls", "generator"]
+)
 def test_the_model_imports_nothing_from_the_product(name: str) -> None:
     tree = ast.parse(Path(__file__).with_name(f"{name}.py").read_text())
     modules = {node.module for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)}
@@ -37,14 +40,14 @@ def test_the_redis_model_agrees_with_a_real_server(tmp_path: Path) -> None:
         client.flushall()
         for step in generate(seed, 200, REDIS_FEATURES).steps:
             call = step.actions[0][1]
-            if isinstance(call, Call) and call.op == "redis":
+            if isinstance(call, Call) and call.op in ("redis", "script"):
                 used.update(words[0] for words in call.args)
-                began, reply = time(), await Redis(ask).redis(*call.args)
+                began, reply = time(), await getattr(Redis(ask), call.op)(*call.args)
                 checker.check([Outcome(call, began, time(), reply)])
 
     used: set[str] = set()
     with real_server(tmp_path) as port, redis.Redis("127.0.0.1", port, protocol=2) as client:
-        for seed in range(15):
+        for seed in range(30):
             asyncio.run(compare(seed))
 
     assert used == redis_model.COMMANDS.keys()
