@@ -128,7 +128,8 @@ class CallGenerator:
                 *[rng.choice([key, self._key()]) for _ in range(rng.choice([0, 0, 0, 1, 2]))],
             ]
             call = self._redis(*map(self._command, keys))
-            if "scripts" in self._on and len(keys) > 1 and rng.random() < 0.5:
+            may_block = any(words[0] == "BRPOPLPUSH" for words in call.args)
+            if "scripts" in self._on and len(keys) > 1 and not may_block and rng.random() < 0.5:
                 return call._replace(op="script", user="admin")
             return call
         if "idempotency" in self._on and rng.random() < 0.25:
