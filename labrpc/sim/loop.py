@@ -262,6 +262,11 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._timers = kept
         self._timer_cancelled_count = 0
 
+    def close(self) -> None:
+        """Close the loop and discard its pending timers, as the base class does with its own."""
+        super().close()
+        self._timers.clear()
+
     def _write_to_self(self) -> None:
         """Do nothing. The base class uses this to wake its selector, but this loop never sleeps."""
 
@@ -420,6 +425,7 @@ def run(main: Coroutine[Any, Any, T], *, seed: Seed | None = None) -> T:
         raise
     finally:
         loop.close()
+        gc.collect()  # free what the timers referred to; the next run would freeze it
         gc.set_threshold(*usual)
         gc.unfreeze()
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import weakref
 from collections.abc import Callable
 from random import Random
 
@@ -302,3 +303,14 @@ def test_a_fast_clock_shows_more_and_rings_sooner_for_its_own_process_alone() ->
     assert own == pytest.approx(11.0, abs=1e-6)
     assert true == pytest.approx(10.0, abs=1e-6)
     assert here == now == pytest.approx(11.0, abs=1e-6)
+
+
+def test_a_finished_run_frees_the_objects_of_its_pending_timers() -> None:
+    class Node:
+        def __init__(self) -> None:
+            self.timer = asyncio.get_running_loop().call_later(60, print, self)
+
+    async def main() -> weakref.ref[Node]:
+        return weakref.ref(Node())
+
+    assert run(main())() is None
