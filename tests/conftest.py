@@ -1,5 +1,7 @@
 """Pytest hooks that schedule tests across workers (`make test`) and select tests by build type."""
 
+import atexit
+import gc
 import importlib
 import os
 import signal
@@ -11,7 +13,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 import raft.core.raft
+from labrpc.sim.loop import COLLECT_AFTER
 from tests.support.progress import tell_progress
+from tests.support.quick_cases import mark_other_cases_slow
 
 if TYPE_CHECKING:
     from xdist.scheduler import LoadFileScheduling
@@ -33,6 +37,10 @@ def pytest_configure(config: pytest.Config) -> None:
     # each command of a test compiles all sources anew: half of what it costs to start one.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     sys.dont_write_bytecode = False
+    # The imported modules and collected tests are millions of objects that live as long as the run.
+    # With Python's default thresholds, the garbage collector would scan them again and again.
+    gc.set_threshold(*COLLECT_AFTER)
+    atexit.register(gc.freeze)  # pytest has already collected garbage by then
     worker = getattr(config, "workerinput", {}).get("workerid", "")
     if worker and worker not in REAL_WORKERS:
         os.nice(NICE)
@@ -57,6 +65,8 @@ def pytest_collection(session: pytest.Session) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the tests of real processes `retryable` and, except for the `smoke` tests, `slow`.
 
+    Apply the `quick_cases` marker.
+
     On the compiled build (`make fast`), skip tests that patch the product: compiled modules call
     each other directly and ignore the patch.
     """
@@ -65,6 +75,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("retryable")
         if item.nodeid.startswith(REAL) and not item.get_closest_marker("smoke"):
             item.add_marker("slow")
+    mark_other_cases_slow(items)
     if str(raft.core.raft.__file__).endswith(".py"):
         return
     for item in items:

@@ -6,7 +6,7 @@
 import ast
 import subprocess
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from fnmatch import fnmatch
 from functools import cache
 from pathlib import Path
@@ -174,6 +174,13 @@ def nodes(source: str) -> tuple[ast.AST, ...]:
     return tuple(ast.walk(ast.parse(source)))
 
 
+@pytest.fixture(scope="module", autouse=True)
+def free_syntax_trees() -> Iterator[None]:
+    """They have a million nodes, which would slow down every later garbage collection."""
+    yield
+    nodes.cache_clear()
+
+
 @cache
 def imports(source: str, path: str) -> tuple[tuple[str, int], ...]:
     """Full names of the modules a source imports, wherever it does (lazily too), with the line."""
@@ -289,6 +296,7 @@ def chance_breaches(source: str, path: str) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_data_flows_one_way() -> None:
     """And each library stays in its room."""
     found = [b for path in OURS for b in wall_breaches((ROOT / path).read_text(), path)]
@@ -296,6 +304,7 @@ def test_data_flows_one_way() -> None:
     assert found == []
 
 
+@pytest.mark.slow
 def test_rooms_import_from_the_floors_below() -> None:
     """Within `shardkv/`, so that each room can be read without those above it."""
     rooms = [path for path in OURS if path.startswith("shardkv/")]
@@ -371,6 +380,7 @@ def docstring_lines(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     return (first.end_lineno or 0) - first.lineno + 1 if has_one else 0
 
 
+@pytest.mark.slow
 def test_no_function_is_too_long_to_be_read_at_once() -> None:
     """In the product."""
     product = sources(*(package for package in MAY_IMPORT if package not in {"simulator", "labs"}))
@@ -388,6 +398,7 @@ def test_a_function_of_a_line_too_many_is_found() -> None:
     assert long_functions(f"{head}{body}    b = 1\n") == {"f"}
 
 
+@pytest.mark.slow
 def test_time_and_chance_are_handed_in() -> None:
     """On the simulated path: nothing that a seed would not repeat."""
     simulated = [path for path in OURS if not matches(path, EDGE)]
@@ -402,6 +413,7 @@ def run_time_imports(source: str, path: str) -> set[str]:
     return {name for name, line in imports(source, path) if line not in unread}
 
 
+@pytest.mark.slow
 def test_no_module_imports_in_a_circle() -> None:
     """Each module can be loaded after those it imports."""
     modules = {
@@ -433,6 +445,7 @@ def test_only_a_name_for_the_type_checker_may_point_back() -> None:
     assert run_time_imports(source, "raft/types.py") == {"raft.core"}
 
 
+@pytest.mark.slow
 def test_only_the_configuration_reads_the_environment() -> None:
     """Nothing below `shardkv/settings/` does, but for a setting of gRPC that must be made before
     gRPC is imported; the labs' tests take a seed from it."""

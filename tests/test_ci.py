@@ -56,6 +56,7 @@ def test_all_parts_are_played_and_each_is_in_a_shift(tmp_path: Path) -> None:
     assert all(always <= shift.keys() for shift in shifts)
 
 
+@pytest.mark.slow
 def test_the_commit_chooses_the_shift(tmp_path: Path) -> None:
     status, played = play(tmp_path)
 

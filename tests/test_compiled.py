@@ -149,6 +149,8 @@ def errors_with_attributes(source: str) -> list[str]:
 
     Compiled, such a class overwrites the fields of its base, and the garbage collector crashes.
     """
+    if "ShardKVError" not in source:
+        return []
     return [
         node.name
         for node in ast.parse(source).body

@@ -114,6 +114,7 @@ def sources() -> dict[str, str]:
     return {file.relative_to(ROOT).as_posix(): file.read_text() for file in files}
 
 
+@pytest.mark.slow
 def test_every_optional_call_is_guarded() -> None:
     imports = [f"{word} {module}" for module in PORTABLE for word in ("import", "from")]
     found = {
@@ -162,6 +163,7 @@ def limited(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
             monkeypatch.setattr(os, name, refused, raising=False)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("missing", ["nothing", "_DESCRIPTORS", "_SHARED_MEMORY"])
 @pytest.mark.usefixtures("limited")
 def test_certificates_load_and_leave_no_key_behind(

@@ -74,6 +74,7 @@ def test_every_kind_that_a_log_holds_or_a_peer_sends_is_kept(
     assert set(get_args(union)) - set(sampled) == set()
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("archive", sorted(HERE.glob("store-*.tar.gz")), ids=lambda path: path.name)
 def test_a_directory_of_then_is_opened_and_goes_on(archive: Path, tmp_path: Path) -> None:
     """Half of it lies in tables behind a log that was cut, half in the log. Versions go on."""

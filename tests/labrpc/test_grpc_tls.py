@@ -103,6 +103,7 @@ def test_a_direct_connection_speaks_tls_and_checks_the_port(
     run(scenario(), loop_factory)
 
 
+@pytest.mark.slow
 def test_who_connects_directly_and_begins_no_handshake_is_dropped(
     pki: Pki, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -137,6 +137,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root, and ip")
 @pytest.mark.parametrize("does", ["sends", "is idle"])
 def test_a_machine_that_is_gone_is_found_within_about_three_seconds(does: str) -> None:

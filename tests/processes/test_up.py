@@ -42,7 +42,7 @@ def refusal(cluster: Cluster, *arguments: str | bytes, status: int = 1) -> str:
 
 
 @pytest.mark.smoke
-@pytest.mark.timeout(300)  # some sixty commands, each a process
+@pytest.mark.timeout(300)  # about forty commands, each a process
 def test_a_cluster_is_founded_used_stopped_and_found_again(
     cluster: Cluster, tmp_path: Path
 ) -> None:
@@ -56,11 +56,6 @@ def test_a_cluster_is_founded_used_stopped_and_found_again(
     _every_operation(cluster)
     _every_byte(cluster)
     _an_import(cluster, tmp_path)
-    _batches(cluster)
-    _status_and_ctl(cluster)
-    _the_live_view(cluster)
-    _the_typed_service(cluster)
-    _nobody_else_gets_in(cluster)
 
     endpoints = cluster.endpoints
     assert cluster.interrupt() == 0
@@ -72,6 +67,15 @@ def test_a_cluster_is_founded_used_stopped_and_found_again(
     assert ask(cluster, "get", "greeting") == b"hello world"
     assert ask(cluster, "get", "site/b/c") == b"\x00\xff"
     assert cluster.interrupt(signal.SIGTERM) == 0
+
+
+@pytest.mark.timeout(300)  # about forty commands, each a process
+def test_a_new_cluster_serves_batches_admin_commands_and_typed_grpc(cluster: Cluster) -> None:
+    _batches(cluster)
+    _status_and_ctl(cluster)
+    _the_live_view(cluster)
+    _the_typed_service(cluster)
+    _nobody_else_gets_in(cluster)
 
 
 def _every_operation(cluster: Cluster) -> None:

@@ -90,6 +90,7 @@ def test_hashicorp_695_a_heartbeat_changes_no_term_behind_the_leaders_back() -> 
     assert old.role is Role.FOLLOWER and old.propose(b"late") is None
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_hashicorp_695_partitions_that_heal_while_clients_write(seed: int) -> None:
     """hashicorp/raft#695, as Antithesis came upon it: the old leader of a partition that heals

@@ -392,6 +392,7 @@ def test_a_leader_is_removed_while_it_is_cut_off_and_returns(away: int) -> None:
 # A transfer, a change and a crash
 
 
+@pytest.mark.quick_cases(8)
 @pytest.mark.parametrize("seed", range(24))
 def test_a_transfer_a_change_and_a_crash_at_once(seed: int) -> None:
     """G9: n4 for n2 under way, the leadership handed to 3 in the middle of it, and one of the two

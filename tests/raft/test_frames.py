@@ -54,12 +54,11 @@ def test_a_frame_says_whether_its_sender_has_room_when_it_is_packed() -> None:
     assert not CODEC.unpack(codec.pack([])).has_disk_space
 
 
-@pytest.mark.parametrize("at", range(len(FRAME)))
-def test_a_flipped_bit_is_noticed_wherever_it_is(at: int) -> None:
+def test_a_flipped_bit_is_noticed_wherever_it_is() -> None:
     """Fault N12. Without the checksum a term, an index or a value would be another, unnoticed."""
-    for bit in range(8):
+    for bit in range(8 * len(FRAME)):
         damaged = bytearray(FRAME)
-        damaged[at] ^= 1 << bit
+        damaged[bit // 8] ^= 1 << bit % 8
 
         with pytest.raises(BadMessage, match=DAMAGED):
             CODEC.unpack(bytes(damaged))

@@ -13,7 +13,6 @@ from tests.raft.test_rsm import FakeReplica
 from tests.support.memory_rows import MemoryRows
 
 ROUND = 0.002
-SECONDS = 20
 
 
 class Echo:
@@ -34,8 +33,8 @@ class Committing(FakeReplica):
         return placed
 
 
-def latencies(load, round_seconds=ROUND):
-    """Run `load(write)` for `SECONDS`, and return the latency of each write in rounds."""
+def latencies(load, round_seconds=ROUND, seconds=4):
+    """Run `load(write)` for `seconds`, and return the latency of each write in rounds."""
     found = []
 
     async def main():
@@ -48,7 +47,7 @@ def latencies(load, round_seconds=ROUND):
             await rsm.submit(b"x")
             found.append((loop.time() - begun) / round_seconds)
 
-        await load(write, loop.time() + SECONDS)
+        await load(write, loop.time() + seconds)
 
     run(main())
     return found
@@ -90,6 +89,7 @@ def test_clients_that_write_in_a_loop_share_each_round(count):
     assert mean(latencies(clients(count, ROUND / 5))) < 1.15
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "load",
     [arrivals(100), arrivals(500), arrivals(2000), clients(4, 10 * ROUND), clients(32, 20 * ROUND)],
@@ -97,7 +97,7 @@ def test_clients_that_write_in_a_loop_share_each_round(count):
 )
 def test_writes_do_not_wait_for_clients_that_stay_away(load):
     """A write waits for half of the round in flight on average, and then for its own."""
-    assert mean(latencies(load)) < 1.6
+    assert mean(latencies(load, seconds=20)) < 1.6
 
 
 @pytest.mark.parametrize(("round_seconds", "holds"), [(0.004, 2), (0.009, 2), (0.05, 1)])

@@ -189,6 +189,7 @@ print(sorted(rows.items()))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", [FIRST, BEFORE_USERS, RELEASE_0_3])
 def test_an_older_replica_applies_the_same_log_to_the_same_rows(
     release: str, tmp_path: Path

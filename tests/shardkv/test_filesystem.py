@@ -227,6 +227,7 @@ def test_a_name_that_is_there_is_no_pattern(fs: ShardKVFileSystem, tmp_path: Pat
     assert fs.find("p") == ["p/ab", "p/copy", "p/moved", "p/run1/x"]
 
 
+@pytest.mark.slow
 def test_a_directory_that_is_there_is_no_pattern(fs: ShardKVFileSystem) -> None:
     names = ["run1/a", "run1/b", "run[1]/a", "run[1]/c", "run[1]/d/e"]
     fs.pipe({name: name.encode() for name in names})

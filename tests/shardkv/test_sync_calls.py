@@ -44,6 +44,7 @@ def test_dir_shows_what_a_program_with_asyncio_calls() -> None:
     assert all(hasattr(shardkv.aio, name) for name in dir(shardkv.aio))
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("name", "meant"),
     [("set", "put"), ("incr", "add"), ("keys", "list"), ("get_rows", "get_row"), ("xyz", ""),

@@ -16,6 +16,7 @@ REUSE = ScenarioConfig(seconds=4.0, faults=("address-reuse",))
 SEEDS = range(1, 7)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "stale",
     [
@@ -54,6 +55,7 @@ def test_the_cluster_and_its_clients_recover_once_names_are_correct(stale: dict[
     run(main(), seed="reuse")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(SEEDS))
 def test_no_invariant_breaks_under_address_reuse(seed: int) -> None:
     outcome, _ = play(seed, REUSE)
@@ -62,6 +64,7 @@ def test_no_invariant_breaks_under_address_reuse(seed: int) -> None:
     assert seed != SEEDS[0] or outcome.probes["wrong peer at a reused address"]
 
 
+@pytest.mark.slow
 def test_the_simulator_catches_a_transport_that_accepts_any_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

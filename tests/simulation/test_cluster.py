@@ -45,6 +45,7 @@ ROOT = Path(__file__).parents[2]
 SEEDS = range(1, 7)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", some(SEEDS, 2))
 def test_nothing_is_lost_doubled_or_stale(seed: int) -> None:
     outcome, _ = play(seed, ScenarioConfig(seconds=8.0))

@@ -161,6 +161,7 @@ def cost_with_independent_clients(operation):
     return entries / (clients * repeats), calls.count / (clients * repeats)
 
 
+@pytest.mark.slow
 def test_puts_of_independent_clients_share_log_entries():
     entries, calls = cost_with_independent_clients(lambda clerk, key: clerk.put(key, VALUE))
 
@@ -169,6 +170,7 @@ def test_puts_of_independent_clients_share_log_entries():
     assert calls <= 200
 
 
+@pytest.mark.slow
 def test_gets_of_independent_clients_are_cheap_and_log_nothing():
     entries, calls = cost_with_independent_clients(lambda clerk, key: clerk.get(key))
 

@@ -13,6 +13,7 @@ from tests.support.seeds import some
 OUTAGE_SECONDS_MAX = 0.2
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("victim", ["group", "controller"])
 @pytest.mark.parametrize("seed", range(3))
 def test_writes_resume_within_a_fifth_of_a_second(seed: int, victim: str) -> None:
@@ -58,6 +59,7 @@ def test_flapping_connections_change_no_term_in_any_group(rejects: bool) -> None
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 7)))
 def test_every_invariant_holds_under_resets_and_kills(seed: int) -> None:
     outcome, _ = play(seed, ScenarioConfig(seconds=4.0, faults=("reset", "kill")))

@@ -65,6 +65,7 @@ async def use_every_feature(clerk: Clerk) -> None:
         await clerk.put("brief", "v", ttl=0.5, timeout=10.0)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("lost", FIRST_NODES)
 def test_every_feature_works_if_a_node_dies_as_the_bootstrap_ends(lost: str) -> None:
     async def main() -> None:

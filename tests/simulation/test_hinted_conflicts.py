@@ -45,6 +45,7 @@ async def deliver_all(sides: Sides) -> None:
 # Requests that arrive late
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("value", [b"late", None], ids=["put", "delete"])
 @pytest.mark.parametrize("key", [OLD, NEW], ids=["present", "absent"])
 def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
@@ -134,6 +135,7 @@ OWN_WRITES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
 }
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("first", OWN_WRITES)
 def test_a_write_supersedes_its_clients_write_that_the_new_node_has_not_applied(first: str) -> None:
     async def story(sides: Sides) -> None:
@@ -156,6 +158,7 @@ def test_a_write_supersedes_its_clients_write_that_the_new_node_has_not_applied(
     told(story)
 
 
+@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("key", [OLD, NEW], ids=["present", "absent"])
 @pytest.mark.parametrize("values", [(b"1", b"2"), (b"1", None), (None, b"2")], ids=str)
 @pytest.mark.parametrize("stays_down", ["n1", "n2"])
@@ -260,6 +263,7 @@ DELETES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
 }
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("how", DELETES)
 def test_a_put_of_a_new_key_does_not_resurrect_it_after_others_deleted_it(how: str) -> None:
     async def story(sides: Sides) -> None:

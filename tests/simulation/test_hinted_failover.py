@@ -91,6 +91,7 @@ def test_a_client_supersedes_its_acknowledged_write_that_replaced_another_client
     told(story)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("has_replica", [True, False], ids=["replica", "no replica"])
 @pytest.mark.parametrize("first", [b"first", None], ids=["put", "delete"])
 def test_a_client_reads_its_last_write_after_only_an_earlier_one_was_delivered(

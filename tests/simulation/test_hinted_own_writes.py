@@ -47,6 +47,7 @@ async def deliver(sides: Sides) -> None:
     await sides.heal()
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("timeout", [0.4, TIMEOUT_SECONDS])
 @pytest.mark.parametrize(("key", "value"), [(OLD, b"rum"), (OLD, None), (NEW, b"salt")], ids=str)
 def test_a_client_reads_and_supersedes_its_write_on_a_node_that_hangs(

@@ -36,6 +36,7 @@ def hang(cluster: SimCluster, key: bytes, how: str = "pause") -> Callable[[], No
     return cluster.network.heal
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("how", ["pause", "unplug", "cut from peers"])
 @pytest.mark.parametrize("seed", some(range(8)))
 def test_watches_and_caches_follow_the_new_leader(how: str, seed: int) -> None:
@@ -91,6 +92,7 @@ def test_blocking_redis_commands_follow_the_new_leader(seed: int) -> None:
     played(story, seed=seed)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("node", range(3))
 def test_redis_subscribers_follow_the_new_leader(node: int) -> None:
     async def story(world: World) -> None:
@@ -121,10 +123,12 @@ def measured(during: Callable[[World, Clerk], Awaitable[None]]) -> int:
     return played(story, gateways=0)
 
 
+@pytest.mark.slow
 def test_idle_watches_cost_one_call_per_second_and_node() -> None:
     assert 0 < measured(lambda *_: asyncio.sleep(10)) <= 2 * 10
 
 
+@pytest.mark.slow
 def test_a_slow_link_does_not_interrupt_polls() -> None:
     async def slow(world: World, _: Clerk) -> None:
         for node in world.cluster.nodes.values():

@@ -31,6 +31,7 @@ def any_nodes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
         monkeypatch.setattr(invalid_operations, "valid_part", lambda *_: None)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.usefixtures("any_nodes")
 def test_a_bad_key_at_the_gateway_fails_no_other_command() -> None:
     commands = ["GET ?", "TTL ?", "EXISTS ?", "SET ? v", "INCR ?", "DEL ?", "EXPIRE ? 5"]
@@ -77,6 +78,7 @@ def test_a_read_that_only_the_node_rejects_fails_alone(consistency: str) -> None
     with_users(story)
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.usefixtures("any_nodes")
 @pytest.mark.parametrize("version", [-1, 2**64 - 1, 2**70])
 def test_a_bad_renewal_fails_alone(version: int) -> None:

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from raft.types import GroupId
 from shardctrler.node_states import NodeState, state_of
 from shardkv.recovery.survivors import Survivors
@@ -10,6 +12,7 @@ from tests.support.recovery_cluster import G1, G2, World, nobody_watches, play
 __all__ = ["nobody_watches"]  # A recovery loses committed entries, which the Raft checkers forbid.
 
 
+@pytest.mark.slow
 def test_a_recovered_controller_has_the_node_states_that_its_survivor_missed() -> None:
     name = "recovered node states"
 

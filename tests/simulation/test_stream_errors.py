@@ -79,6 +79,7 @@ def test_a_smaller_replacement_ends_a_watch_too() -> None:
     played(story, gateways=0)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("node", range(3))
 def test_one_reused_address_ends_nothing(node: int) -> None:
     async def story(world: World) -> None:

@@ -135,6 +135,7 @@ def test_validating_a_chunk_makes_no_python_call_per_row() -> None:
     assert calls(2_000) == calls(2)
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.usefixtures("batches")
 @pytest.mark.parametrize(
     "damage",
@@ -172,6 +173,7 @@ def test_a_malformed_chunk_reaches_no_replica(
     run(main(), seed="malformed")
 
 
+@pytest.mark.slow
 def test_an_idle_node_puts_several_chunks_into_one_entry(
     batches: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -199,6 +201,7 @@ def test_large_values_keep_a_log_entry_each(batches: list[int]) -> None:
     run(main(), seed="large")
 
 
+@pytest.mark.slow
 def test_a_batch_ends_at_the_row_limit(batches: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.migration.driver.BATCH_ROWS", 20)  # a chunk has 14 rows
 
@@ -211,6 +214,7 @@ def test_a_batch_ends_at_the_row_limit(batches: list[int], monkeypatch: pytest.M
     run(main(), seed="rows")
 
 
+@pytest.mark.slow
 def test_writes_through_another_node_keep_batches_at_one_chunk(batches: list[int]) -> None:
     """The target's leader answers no client here, but the writes pass through its node's log."""
 

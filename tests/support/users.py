@@ -2,6 +2,7 @@
 
 from base64 import b64encode
 from collections.abc import Iterable
+from functools import cache
 from typing import Final
 
 from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, User, UserTable
@@ -22,8 +23,13 @@ def user(
     return User(name, operates, tuple(reads), tuple(writes), secrets=stored)
 
 
+@cache  # scrypt takes 0.2 s
+def password_credential(name: str, password: str) -> Credential:
+    return derive_credential(name, password, SALT)
+
+
 def with_password(one: User, password: str = PASSWORD) -> User:
-    digest = digest_of(derive_credential(one.name, password, SALT).secret)
+    digest = digest_of(password_credential(one.name, password).secret)
     return one._replace(secrets=(*one.secrets, StoredSecret(SecretKind.PASSWORD, digest)))
 
 

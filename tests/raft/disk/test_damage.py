@@ -230,6 +230,7 @@ def test_the_data_database_s_own_log_means_nothing(node: Path, how: Damage) -> N
     assert asyncio.run(start(node)) == FLUSHED
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize("how", HOW, ids=lambda how: how.__name__)
 @pytest.mark.parametrize("slot", ["promise.0", "promise.1"])
 def test_one_damaged_slot_is_no_loss(node: Path, slot: str, how: Damage) -> None:

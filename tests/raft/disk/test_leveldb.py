@@ -454,6 +454,7 @@ def test_synced_rows_are_in_the_log_that_is_trusted(tmp_path: Path) -> None:
 # What gathers in memory
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("seed", range(4))
 def test_rows_read_the_same_wherever_they_are(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
@@ -769,6 +770,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.patches
 @pytest.mark.parametrize("names", ["unnamed", "named"])
 @pytest.mark.skipif(sys.platform != "linux", reason="threads have priorities of their own on Linux")
@@ -1047,6 +1049,7 @@ print("went on")
 """
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("what", ["sync", "write", "flush", "slot"])
 def test_a_failed_write_ends_the_process(tmp_path: Path, what: str) -> None:
     """A file size limit makes the real write fail. LevelDB reports none for a flush: we ask it."""

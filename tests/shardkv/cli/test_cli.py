@@ -363,6 +363,7 @@ def test_wrong_usage_is_one_line_and_2(
     assert not Path("d").exists()
 
 
+@pytest.mark.quick_cases(4)
 @pytest.mark.retryable
 @pytest.mark.parametrize(
     "command",
@@ -402,6 +403,7 @@ def test_a_dead_cluster_is_3_within_the_time_and_names_each_reason(
     assert not Path("d").exists()
 
 
+@pytest.mark.quick_cases(2)
 @pytest.mark.retryable
 @pytest.mark.parametrize(
     "arguments",
@@ -491,6 +493,7 @@ def test_the_environment_is_asked_before_the_file(
     assert "SHARDKV_ENDPOINTS: 'nonsense' must be HOST:PORT" in err
 
 
+@pytest.mark.slow
 @pytest.mark.retryable
 def test_the_list_that_nodes_are_started_with_leads_commands_to_them_too(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -648,6 +651,7 @@ def test_who_waits_for_one_node_is_not_asked_whether_the_cluster_runs() -> None:
     assert (waited.status, waited.code) == (silent.status, silent.code)
 
 
+@pytest.mark.slow
 @pytest.mark.retryable
 @pytest.mark.parametrize("here", [".", "data"])
 def test_who_made_the_cluster_is_told_how_to_start_it(

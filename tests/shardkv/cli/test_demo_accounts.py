@@ -32,6 +32,7 @@ def test_money_that_is_lost_or_owed_is_found() -> None:
         check_total(rows(-1, 2 * OPENING + 1))
 
 
+@pytest.mark.slow
 def test_transfers_and_snapshots_go_on_until_they_are_stopped(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.open(tmp_path / "store") as kv:

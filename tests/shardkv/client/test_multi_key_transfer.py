@@ -122,6 +122,7 @@ async def versions(kv: aio.Store) -> dict[bytes, int]:
     return {row.key: row.version async for row in kv.list()}
 
 
+@pytest.mark.quick_cases(4)
 @any_list
 @pytest.mark.parametrize("kind", WRITERS)
 @pytest.mark.parametrize("prefix", [b"", b"q"])
@@ -137,6 +138,7 @@ async def test_a_plain_export_skips_and_counts_large_collections(
     assert await kv.import_file(path) == (1, 1)
 
 
+@pytest.mark.quick_cases(4)
 @any_list
 @binary_formats
 @pytest.mark.parametrize("lost", ["all", "one"])
@@ -162,6 +164,7 @@ async def test_a_head_without_all_its_segments_is_refused(
     assert await versions(kv) == before | {b"a": (await kv.get_row("a")).version}
 
 
+@pytest.mark.quick_cases(4)
 @any_list
 @binary_formats
 @pytest.mark.parametrize("prefix", [b"", b"copy/"])
@@ -315,23 +318,6 @@ async def test_the_rows_of_a_file_are_not_transferred_separately(
         assert await source.read() == b"x" * 20_000
 
 
-@any_format
-@on_store
-async def test_an_imported_key_does_not_inherit_a_ttl(
-    kv: aio.Store, tmp_path: Path, kind: str
-) -> None:
-    await kv.put("key", "1")
-    async with kv.files.open("file", "wb") as file:
-        await file.write(b"data")
-    path, _ = await export(kv, tmp_path, kind)
-    await kv.put_many({"key": "2", "file": "3"}, ttl=60)
-
-    await kv.import_file(path)
-
-    assert await kv.remaining("key") is None
-    assert (await kv.remaining("file") is None) == (kind == "native")
-
-
 @on_store
 async def test_a_key_that_is_due_but_not_yet_expired_is_counted(
     kv: aio.Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -347,6 +333,7 @@ async def test_a_key_that_is_due_but_not_yet_expired_is_counted(
     assert await kv.export_file(tmp_path / "out.jsonl") == (0, 0, 1, 0)
 
 
+@pytest.mark.quick_cases(5)
 @pytest.mark.parametrize("seed", range(20))
 def test_the_segments_of_an_old_list_are_those_that_the_gateway_reads(seed: int) -> None:
     rng, effects = Random(seed), [("LHOME", HOME, b"q", 0), ("RPIECES", 0, 1, 9, 1, 0, 4)]

@@ -79,6 +79,7 @@ def test_a_damaged_directory_of_that_name_is_not_replaced_by_an_empty_store(tmp_
         shardkv.open(":memory:")
 
 
+@pytest.mark.slow
 def test_overwritten_values_are_freed() -> None:
     with shardkv.open(":memory:") as kv:
         tracemalloc.start()

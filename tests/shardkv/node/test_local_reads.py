@@ -33,6 +33,7 @@ async def outcome(read):
         return type(error), str(error)
 
 
+@pytest.mark.slow
 def test_every_node_answers_as_the_ordinary_client_does(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         ordinary, _ = world.cluster.client()

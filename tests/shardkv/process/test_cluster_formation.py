@@ -143,6 +143,7 @@ class World:
             self.act(own)
 
 
+@pytest.mark.quick_cases(40)
 @pytest.mark.parametrize("seed", range(200))
 def test_there_is_one_cluster_while_one_disk_remembers_it(seed: int) -> None:
     world = World(Random(f"{seed}/forming"))

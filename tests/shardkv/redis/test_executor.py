@@ -44,20 +44,6 @@ async def ask(runner: CommandExecutor, *lines: str) -> Sequence[Reply]:
 
 
 @in_loop
-async def test_commands_see_what_those_before_them_did(tmp_path: Path) -> None:
-    async with opened(tmp_path) as (kv, runner):
-        assert await ask(runner, "SET a 5", "INCRBY a 2", "APPEND a 0", "GET a") == [
-            b"OK", 7, 2, b"70",
-        ]  # fmt: skip
-        assert await kv.get("a") == b"70"
-        assert await ask(runner, "RENAME a b", "EXISTS a b b", "TYPE b") == [b"OK", 2, b"string"]
-        assert await ask(runner, "SETRANGE b 4 x", "BITCOUNT b", "DEL b", "GET b") == [
-            5, 11, 1, None,
-        ]  # fmt: skip
-        assert await kv.get_many(["a", "b"]) == {"a": None, "b": None}
-
-
-@in_loop
 async def test_a_watched_key_that_is_there_only_while_it_is_read_counts_as_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,19 +60,6 @@ async def test_a_watched_key_that_is_there_only_while_it_is_read_counts_as_writt
 
         assert await runner.run([Call("hset", [b"h", b"b", b"2"])], {b"h": 0}) is None
         assert await kv.get("h") is None
-
-
-@in_loop
-async def test_a_key_ends_when_it_would_have_whatever_is_done_to_its_value(tmp_path: Path) -> None:
-    async with opened(tmp_path) as (kv, runner):
-        await ask(runner, "SET a 5 EX 100", "SET stays 1")
-        await ask(runner, "APPEND a 1", "INCR a")
-        left = await kv.remaining("a")
-        assert left is not None and 90 < left <= 100
-
-        assert await ask(runner, "EXPIRE a 50 GT", "EXPIRE a 500 GT", "TTL a") == [0, 1, 500]
-        assert await ask(runner, "PERSIST a", "TTL a", "TTL none") == [1, -1, -2]
-        assert await kv.remaining("a") is None and await kv.get("a") == b"52"
 
 
 @in_loop

@@ -140,6 +140,7 @@ async def test_a_client_that_waits_for_a_key_is_still_heard(world: World) -> Non
     assert [*client.heard] == [["q", "x"], *["PONG"] * 2 * len(MANY)]
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("first", ["RPUSH other x", "LRANGE l 0 -1"])
 def test_long_answers_are_made_no_sooner_than_they_are_read(
     first: str, monkeypatch: pytest.MonkeyPatch

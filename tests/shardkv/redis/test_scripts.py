@@ -310,6 +310,7 @@ def processes(monkeypatch: pytest.MonkeyPatch) -> list[asyncio.subprocess.Proces
     return started
 
 
+@pytest.mark.slow
 @pytest.mark.retryable
 def test_a_process_serves_one_user_and_idle_processes_are_bounded(
     processes: list[asyncio.subprocess.Process], monkeypatch: pytest.MonkeyPatch

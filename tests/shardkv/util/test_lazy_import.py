@@ -72,6 +72,7 @@ def test_an_unknown_name_is_an_attribute_error(name: str) -> None:
         shardkv.__getattr__(name)
 
 
+@pytest.mark.slow
 def test_threads_may_load_different_names_at_once() -> None:
     program = """
 import sys, threading, shardkv

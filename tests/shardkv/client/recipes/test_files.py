@@ -227,6 +227,7 @@ STEPS = ("_touch", pytest.param("_live", marks=pytest.mark.release), "_one_a_gro
 OTHER_WAYS = ("put", "delete", "ttl", "files.delete")
 
 
+@pytest.mark.quick_cases(1)
 @pytest.mark.patches
 @pytest.mark.parametrize("step", STEPS)
 def test_a_writer_that_dies_before_any_step_leaves_nothing(

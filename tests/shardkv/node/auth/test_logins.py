@@ -8,15 +8,23 @@ import pytest
 
 from labrpc.sim.loop import run
 from shardkv.access.table import OPEN, UserIndex
-from shardkv.access.tokens import Credential, derive_credential
+from shardkv.access.tokens import Credential
 from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.auth.passwords import GUESS_SECONDS, GUESSES_MAX, WAITING_MAX
-from tests.support.users import OPS, PASSWORD, SALT, TABLE, secret, with_password
+from tests.support.users import (
+    OPS,
+    PASSWORD,
+    SALT,
+    TABLE,
+    password_credential,
+    secret,
+    with_password,
+)
 
 HERE, THERE = "10.0.0.7", "10.0.0.8"
-RIGHT = derive_credential("ops", PASSWORD, SALT)
+RIGHT = password_credential("ops", PASSWORD)
 USERS = UserIndex(1, TABLE.with_user(with_password(OPS)))
 WRONG = "wrong horse battery"
 
