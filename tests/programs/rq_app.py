@@ -1,29 +1,60 @@
 """The producer side of an RQ application. The workers are plain `rq worker` processes."""
 
-from redis import Redis
+from collections.abc import Sequence
+
+import redis
 from rq import Queue
+from rq.job import Job
+from rq.results import Result
 
 from tests.programs import jobs
 
-queue = Queue(connection=Redis.from_url(jobs.URL))
+DAY = 24 * 3600
+BATCH_SIZE = 10
+
+queue = Queue(connection=redis.Redis.from_url(jobs.URL))
 
 
 def keep() -> str:
     """Submit a job whose result is kept for a day, and return its ID."""
-    return queue.enqueue(abs, -1, result_ttl=24 * 3600).id
+    return queue.enqueue(abs, -1, result_ttl=DAY).id
 
 
-def submit(first: int, end: int) -> None:
-    """Submit jobs in one transaction."""
+def enqueue(numbers: Sequence[int]) -> None:
+    """Submit jobs in one transaction. Their results outlive a long run, unlike the default."""
     queue.enqueue_many(
-        [Queue.prepare_data(jobs.square, [at], job_id=f"square-{at}") for at in range(first, end)]
+        Queue.prepare_data(jobs.square, [at], job_id=f"square-{at}", result_ttl=DAY)
+        for at in numbers
     )
 
 
-def results(first: int, end: int) -> list[tuple[str, int]]:
-    """Return the status and the result of each job."""
-    found = [queue.fetch_job(f"square-{number}") for number in range(first, end)]
-    return [(job.get_status(refresh=False), job.return_value()) for job in found]
+def submit(first: int, end: int) -> None:
+    """Submit jobs in batches. During an outage, a batch ends with redis-py's timeout of 5 s."""
+    for at in range(first, end, BATCH_SIZE):
+        batch = range(at, min(at + BATCH_SIZE, end))
+        jobs.enqueue_until_acknowledged(enqueue, batch, (redis.TimeoutError,))
+
+
+def records() -> list[tuple[int, bool, object]]:
+    """Return the number, success and result of each acknowledged job that RQ knows."""
+    connection, found = queue.connection, []
+    for batch in jobs.acknowledged():
+        ids = [f"square-{at}" for at in batch]
+        with connection.pipeline(transaction=False) as pipe:
+            for each in ids:
+                pipe.xrevrange(Result.get_key(each), count=1)
+            streams = pipe.execute()
+        for number, job, stream in zip(
+            batch, Job.fetch_many(ids, connection), streams, strict=True
+        ):
+            if job is None:
+                continue
+            value = None
+            if stream:
+                ((result_id, payload),) = stream
+                value = Result.restore(job.id, result_id.decode(), payload, connection).return_value
+            found.append((number, job.get_status(refresh=False) == "finished", value))
+    return found
 
 
 def counts() -> dict[str, int]:
@@ -37,4 +68,4 @@ def counts() -> dict[str, int]:
 
 
 if __name__ == "__main__":
-    jobs.main(keep, submit, results, counts)
+    jobs.main(keep, submit, records, counts)

@@ -1,16 +1,19 @@
 """Tests for third-party programs at the sizes that they reach in production (`make ci-programs`).
 
 Each program runs with its default settings on two gateways, while the leader of each group is
-killed in turn. To save time, a test lets the program write one job, copies that job's keys until
-the queue has its full size, and then runs further jobs for real. A missing library is a
+killed in turn. The job queues also go through a loss of quorum, and then account for every job
+(`accounting.py`). To save time, a test lets the program write one job, copies that job's keys until
+the queue has its full backlog, and then runs further jobs for real. A missing library is a
 failure, not a reason to skip.
 
-`PROGRAMS_JOBS=20000` sets the number of jobs that run for real. `PROGRAMS_SERVER=redis` checks the
-tests themselves against a real redis-server, with no kills.
+`PROGRAMS_JOBS=10000` sets the number of jobs that run for real, and `PROGRAMS_BACKLOG=1` the size
+of the backlog. `PROGRAMS_SERVER=redis` checks the tests themselves against a real redis-server,
+with no faults. Each job queue's test prints its counts, which `pytest -rP` shows.
 """
 
 import os
 import sys
+import time
 import uuid
 from collections.abc import Iterator, Sequence
 from itertools import product
@@ -19,7 +22,8 @@ from typing import TypeVar
 
 import pytest
 
-from tests.programs.deployment import Deployment
+from tests.programs.accounting import Account
+from tests.programs.deployment import Deployment, numbers_in
 from tests.support.processes import ROOT
 
 pytestmark = [pytest.mark.real, pytest.mark.retryable, pytest.mark.timeout(0)]
@@ -28,6 +32,14 @@ T = TypeVar("T")
 
 def live_jobs(default: int) -> int:
     return int(os.environ.get("PROGRAMS_JOBS", default))
+
+
+def backlog(default: int) -> int:
+    return int(os.environ.get("PROGRAMS_BACKLOG", default))
+
+
+def report(name: str, account: Account, began: float) -> None:
+    print(f"{name}: {account}; run and checked in {time.monotonic() - began:.0f} s")
 
 
 def python(module: str) -> tuple[str, ...]:
@@ -49,7 +61,7 @@ def test_celery_loses_no_task_among_20_000_countdown_tasks(deployment: Deploymen
     held = client.hgetall("unacked")
     ((tag, message),) = held.items()
     reserved_at = client.zscore("unacked_index", tag)
-    for batch in batches(range(20_000 - 1), 250):
+    for batch in batches(range(backlog(20_000) - 1), 250):
         tags = [str(uuid.uuid4()).encode() for _ in batch]
         copies = {
             each: message.replace(tag, each).replace(task_id, str(uuid.uuid4()).encode())
@@ -59,20 +71,26 @@ def test_celery_loses_no_task_among_20_000_countdown_tasks(deployment: Deploymen
         client.zadd("unacked_index", dict.fromkeys(copies, reserved_at))
         held |= copies
 
-    deployment.run_jobs_through_failovers(app, live)
+    began = time.monotonic()
+    in_outage = deployment.run_jobs_through_faults(app, live)
 
-    assert deployment.call(*app, "results", live) == [at * at for at in range(live)]
-    deployment.wait(lambda: client.hlen("unacked") <= len(held), "the last acknowledgment")
+    deployment.settle(lambda: client.llen("celery") + client.hlen("unacked") - len(held))
+    # A worker acknowledges a task before it runs it, so the last results may be missing yet.
+    awaited = deployment.call(*app, "await_last", 100)
+    account = deployment.account(*app, "records")
+    report("Celery", account, began)
+    # Celery delivers at least once: a producer publishes again if the outcome is unknown.
+    account.check(live, may_repeat=in_outage)
+    assert awaited and all(result == number * number for number, result in awaited)
     assert dict(client.hscan_iter("unacked", count=1000)) == held
     assert set(client.zrange("unacked_index", 0, -1)) == held.keys()
     assert client.llen("celery") == 0
-    assert deployment.runs() == [*range(live)]
 
 
 def test_rq_records_no_failure_beyond_50_000_finished_jobs(deployment: Deployment) -> None:
     """A finished job is a hash, a stream of results, and a member of the finished registry."""
     app, client, live = python("tests.programs.rq_app"), deployment.client, live_jobs(200)
-    registry, kept = "rq:finished:default", 50_000
+    registry, kept = "rq:finished:default", backlog(50_000)
     for url in deployment.urls:
         deployment.serve(*python("rq.cli"), "worker", "--url", url)
     job_id = deployment.call(*app, "keep")
@@ -88,14 +106,16 @@ def test_rq_records_no_failure_beyond_50_000_finished_jobs(deployment: Deploymen
                 pipe.xadd(f"rq:results:{each}", result, result_id).expire(f"rq:results:{each}", ttl)
             pipe.zadd(registry, dict.fromkeys(ids, expires_at)).execute()
 
-    deployment.run_jobs_through_failovers(app, live)
+    began = time.monotonic()
+    deployment.run_jobs_through_faults(app, live)
 
-    deployment.wait(lambda: client.zcard(registry) >= kept + live, "the last job to finish")
+    deployment.settle(lambda: kept + len(set(deployment.runs())) - client.zcard(registry))
+    account = deployment.account(*app, "records")
+    report("RQ", account, began)
+    account.check(live)  # RQ does not promise at-least-once delivery, so no job may repeat.
+    assert len(deployment.runs()) == account.ran, "an unacknowledged job ran twice"
     counts = deployment.call(*app, "counts")
-    assert counts == {"queued": 0, "started": 0, "failed": 0, "finished": kept + live}
-    results = deployment.call(*app, "results", 0, live)
-    assert results == [["finished", at * at] for at in range(live)]
-    assert deployment.runs() == [*range(live)]
+    assert counts == {"queued": 0, "started": 0, "failed": 0, "finished": kept + account.ran}
 
 
 def test_bullmq_keeps_working_beyond_20_000_completed_jobs(
@@ -104,10 +124,10 @@ def test_bullmq_keeps_working_beyond_20_000_completed_jobs(
     """BullMQ keeps every completed job, and caps its stream at about 10,000 events."""
     app = "node", ROOT / "tests/programs/bullmq/app.cjs"
     client, live, prefix = deployment.client, live_jobs(400), "bull:squares:"
-    kept, stream = 20_000, f"{prefix}events"
+    kept, stream = backlog(20_000), f"{prefix}events"
     for url in deployment.urls:
         deployment.serve(*app, "work", JOBS_URL=url)
-    deployment.call(*app, "submit", -1, 0)
+    deployment.call(*app, "sample")
     deployment.wait(lambda: client.zcard(f"{prefix}completed"), "the first job to complete")
     job, finished_at = client.hgetall(f"{prefix}1"), client.zscore(f"{prefix}completed", 1)
     events = [fields for _, fields in client.xrange(stream) if b"jobId" in fields]
@@ -127,16 +147,19 @@ def test_bullmq_keeps_working_beyond_20_000_completed_jobs(
     listener = *app, "listen", last_event
     deployment.serve(*listener, JOBS_URL=deployment.urls[1], JOBS_FILE=str(reported))
 
-    deployment.run_jobs_through_failovers(app, live)
+    began = time.monotonic()
+    in_outage = deployment.run_jobs_through_faults(app, live)
 
-    deployment.wait(lambda: len(reported.read_text().split()) >= live, "the last event")
+    ids = range(kept + 1, int(client.get(f"{prefix}id")) + 1)
+    deployment.settle(lambda: len(ids) - len(numbers_in(reported)))
+    account = deployment.account(*app, "records", ids.start, ids.stop)
+    report("BullMQ", account, began)
+    # BullMQ delivers at least once: it runs a job again if the job's lock has expired.
+    account.check(live, may_repeat=in_outage)
     counts = deployment.call(*app, "counts")
     assert {state: count for state, count in counts.items() if count} == {"completed": kept + live}
-    results = deployment.call(*app, "results", live)
-    assert sorted(results) == [[at, at * at, 1] for at in range(live)]
-    assert sorted(map(int, reported.read_text().split())) == [*range(kept + 1, kept + live + 1)]
+    assert numbers_in(reported) == [*ids]
     assert 10_000 <= client.xlen(stream) < 10_200
-    assert deployment.runs() == [*range(live)]
 
 
 @pytest.mark.parametrize("layer", ["core.RedisChannelLayer", "pubsub.RedisPubSubChannelLayer"])

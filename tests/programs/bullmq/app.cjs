@@ -5,7 +5,7 @@ const { Queue, QueueEvents, Worker } = require("bullmq");
 
 const { hostname, port } = new URL(process.env.JOBS_URL);
 const options = { connection: { host: hostname, port: Number(port) } };
-const record = (line) => appendFileSync(process.env.JOBS_FILE, `${line}\n`);
+const record = (line, file = process.env.JOBS_FILE) => appendFileSync(file, `${line}\n`);
 
 function crash(error) {
   console.error(error);
@@ -26,21 +26,36 @@ const services = {
   listen(lastEventId) {
     new QueueEvents("squares", { ...options, lastEventId })
       .on("completed", ({ jobId }) => record(jobId))
-      .on("stalled", ({ jobId }) => crash(`job ${jobId} stalled`))
       .on("error", crash);
   },
 };
 
 const commands = {
+  // Adds a job that is left out of the accounting.
+  async sample(queue) {
+    return (await queue.add("square", { number: -1 })).id;
+  },
+
+  // ioredis has no command timeout, so an enqueue waits through an outage and must not fail.
   async submit(queue, first, end) {
-    for (let number = first; number < end; number++) await queue.add("square", { number });
+    for (let number = first; number < end; number++) {
+      await queue.add("square", { number });
+      record(number, process.env.JOBS_ACKNOWLEDGED);
+    }
     return null;
   },
 
-  // Returns the number, result and attempt count of the most recently completed jobs.
-  async results(queue, count) {
-    const jobs = await queue.getCompleted(0, count - 1);
-    return jobs.map((job) => [job.data.number, job.returnvalue, job.attemptsStarted]);
+  // Returns the number, success and result of each job that exists in this range of IDs.
+  async records(queue, first, end) {
+    const found = [];
+    for (let at = first; at < end; at += 500) {
+      const ids = Array.from({ length: Math.min(500, end - at) }, (_, index) => `${at + index}`);
+      for (const job of await Promise.all(ids.map((id) => queue.getJob(id)))) {
+        if (!job) continue;
+        found.push([job.data.number, Boolean(job.finishedOn) && !job.failedReason, job.returnvalue]);
+      }
+    }
+    return found;
   },
 
   counts: (queue) => queue.getJobCounts(),
