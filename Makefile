@@ -95,7 +95,7 @@ docker-run: docker-build  ## start a cluster of three containers (needs Docker C
 # tests/conftest.py assigns the files. The tests also run fresh simulator seeds for SIM_SECONDS on two cores.
 # Hypothesis's `ci` profile generates the same examples in every run and sets no deadline for them.
 TESTS = SIM_SECONDS=$(SIM_SECONDS) $(LIMIT) $(TEST_SECONDS_MAX) $(BIN)/python -m pytest -q --hypothesis-profile=ci
-test: $(DEV_STAMP)  ## run the quick tests (under 3 minutes); PYTEST_ARGS=tests/raft selects a directory
+test: $(DEV_STAMP)  ## run the quick tests (about 3 minutes); PYTEST_ARGS=tests/raft selects a directory
 	$(TESTS) -n 3 --dist loadfile -m 'not (slow or release or real)' $(PYTEST_ARGS)
 
 slow-tests: $(DEV_STAMP)  ## run the tests marked `slow`
