@@ -204,6 +204,8 @@ class CallGenerator:
             ]
         if "siblings" in self._on:
             merged = rng.choice([value, value, None])
+            write = rng.choice([("put", value, None, SEEN), ("delete", SEEN)])
+            calls += [call(["http"], "write_at_one", key, *write)] * 2
             calls += [call(NO_VIEW, "siblings", key), call(NO_VIEW, "merge", key, merged)]
         return calls
 

@@ -83,6 +83,7 @@ class Generator(CallGenerator):
             (5 * ("concurrency" in self._on), self._concurrent),
             (1.8, self._bulk),
             (1.2, self._interrupted),
+            (0.6 * bool(self._gateways), self._relocation),
             (1, self._maintenance),
         ]
         weights, makers = zip(*choices, strict=True)
@@ -240,6 +241,23 @@ class Generator(CallGenerator):
         ]
         commands = [("MOVE", key, moved), *rng.sample(between, 2), ("MOVE", moved, key)]
         return [self._redis(words, user="admin") for words in commands[: rng.choice([3, 4, 4])]]
+
+    def _relocation(self) -> list[Step]:
+        """Build a large value, carry it somewhere else, run maintenance and read both keys."""
+        rng, key, other = self._rng, self._key(), self._key()
+        kind = rng.choice(self._kinds)
+        commands = [("DEL", key), *[self._typed_commands(key, other, kind)[0] for _ in range(3)]]
+        commands += [("PEXPIRE", key, "5000000")] * ("ttl" in self._on and rng.random() < 0.7)
+        ways = [[self._redis(("RENAME", key, other), user="admin")]]
+        ways.append([self._redis(("COPY", key, other, "REPLACE"), user="admin")])
+        if "exports" in self._on:
+            export = Call("python", "admin", "export", ("app/", "native", True))
+            ways.append([export, Call("python", "admin", "import_", (rng.choice(["", "etc/"]),))])
+        actions: list[Call | Event] = [self._redis(*commands, user="admin"), *rng.choice(ways)]
+        actions += [Event("sweep")] * ("sweep" in self._on)
+        for each in dict.fromkeys([other, key, "etc/app/a"]):
+            actions.append(self._redis(read_all(each, kind), ("PTTL", each), user="admin"))
+        return [Step.of(action) for action in actions]
 
     def _interrupted(self) -> list[Step]:
         """Return a task of two calls, with other calls and perhaps maintenance between them."""

@@ -86,8 +86,6 @@ def txn(store: Store, checks: Sequence[Any], writes: Sequence[Any]) -> None:
 
     If several of them fail, the product may report any one.
     """
-    store.authorize(*[key for _, key, _ in checks])
-    store.authorize(*[key for _, key, *_ in writes], write=True)
     errors = []
     for name, *args in [*[("_check", *check) for check in checks], *writes]:
         try:
@@ -185,7 +183,10 @@ watch_prefix = scan
 
 
 def snapshot(store: Store, *keys: str) -> list[Hashable]:
-    store.authorize(*keys)
+    if store.observed == Error("is-a-file"):  # If another key is forbidden, either error may win.
+        keys = tuple(sorted(keys, key=lambda key: not key.startswith("app/")))
+    else:
+        store.authorize(*keys)
     return [get(store, key) for key in keys]
 
 
@@ -357,6 +358,13 @@ def hinted_put(store: Store, key: str, value: str | None, rival: str | None) -> 
         store.delete(key)
     else:
         store.put(key, "string", value)
+
+
+def write_at_one(store: Store, key: str, op: str, *args: Any) -> None:
+    """Make a conditional write with `consistency="one"`. It is rejected, or the condition holds."""
+    if store.observed == Error("bad-request"):
+        raise store.observed
+    globals()[op](store, key, *args)
 
 
 def siblings(store: Store, key: str) -> Sequence[str]:

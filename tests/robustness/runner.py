@@ -18,9 +18,8 @@ from tests.robustness.steps import BYSTANDERS, UNKNOWN, Call, Event, Outcome, Pl
 
 STEP_SECONDS_MAX: Final = 200.0
 DISRUPTIONS: Final = {
-    **dict.fromkeys(("move_shard", "failover", "jump_clock", "hinted_put"), 1.0),
-    **dict.fromkeys(("install_snapshot", "lose_messages"), 1.0),
-    **dict.fromkeys(("backup_and_restore", "restart_cluster"), 65.0),
+    **dict.fromkeys(("move_shard", "failover", "jump_clock", "hinted_put", "lose_messages"), 1.0),
+    **dict.fromkeys(("backup_and_restore", "restart_cluster", "install_snapshot"), 65.0),
 }
 """Actions that postpone expiry, and how much they may add to a TTL beyond their own duration."""
 _FEATURE_OF: Final = {

@@ -39,7 +39,7 @@ from shardkv.redis.gateway import Gateway
 from simulator.cluster import SimCluster, SimNode
 from tests.robustness import frontends
 from tests.robustness.model import PERMISSIONS, Error
-from tests.robustness.steps import Call, Plan
+from tests.robustness.steps import KEYS, Call, Plan
 from tests.support import redis_cluster
 from tests.support.blocking_process import BlockingProcess
 from tests.support.http import SimFront, silent
@@ -78,7 +78,7 @@ def small_thresholds(plan: Plan) -> Iterator[None]:
             patch.setattr(segment_staging, "UNSTAGED_MAX", rng.choice([2, 32]))
             patch.setattr(committer, "DROPPED_MAX", rng.choice([1, 64]))
             # A collection that keeps its segments in a rename needs permission for its old name.
-            if "users" not in plan.features and rng.random() < 0.5:
+            if "users" not in plan.features and rng.random() < 0.7:
                 patch.setattr(key_commands, "MOVED_BYTES_MAX", 0)
         for module in (files, http_files):
             patch.setattr(module, "CHUNK_BYTES", 16 * 1024)
@@ -322,8 +322,15 @@ class SimulatedDeployment:
         """Back the cluster up, and continue on a new one that is restored from the backup."""
         await self.close()
         restored = self._new_cluster()
-        await restore_backup(self.cluster, restored)
+        await restore_backup(self.cluster, restored, self._write_after_backup)
         await self._connect(restored)
+
+    async def _write_after_backup(self) -> None:
+        """Use up versions. The restore loses these writes, but must not reuse their versions."""
+        kv = self.new_clerk("admin")
+        for key in KEYS * 2:
+            await kv.put(key, "lost", if_version=(await kv.row_of(key)).version)
+        await self._users.closing.aclose()
 
 
 class _Gateway:
@@ -357,7 +364,10 @@ class _Gateway:
             assert await client.ask(["AUTH", secret(name).token]) == "OK"
         else:
             client = idle.pop()
-        reply = await client.ask(*commands)
+        try:
+            reply = await client.ask(*commands)
+        except ConnectionError:  # This is how the gateway reports some unknown outcomes.
+            return Error("OUTCOMEUNKNOWN")
         idle.append(client)
         return _with_errors(reply)
 

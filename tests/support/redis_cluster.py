@@ -46,6 +46,8 @@ class Client(asyncio.Transport):
     async def next(self, seconds: float = 60) -> Any:
         async with asyncio.timeout(seconds):
             while not self.heard:
+                if self._is_closed:
+                    raise ConnectionError("the gateway closed the connection")
                 self._feeds.clear()
                 await self._feeds.wait()
         return self.heard.popleft()
@@ -73,6 +75,7 @@ class Client(asyncio.Transport):
     def close(self) -> None:
         if not self._is_closed:
             self._is_closed = True
+            self._feeds.set()
             asyncio.get_running_loop().call_soon(self._connection.connection_lost, None)
 
     abort = close

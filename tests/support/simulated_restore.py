@@ -6,7 +6,7 @@ does for a new group.
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from labrpc.transport import Address
@@ -44,7 +44,9 @@ class _MemorySink:
         assert self.chunks[gid], f"the snapshot of group {gid} has no chunks"
 
 
-async def restore_backup(old: SimCluster, new: SimCluster) -> None:
+async def restore_backup(
+    old: SimCluster, new: SimCluster, after_backup: Callable[[], Awaitable[None]] | None = None
+) -> None:
     """Back up `old`, stop its nodes, and start `new` from the backup.
 
     On return, every group of `new` has all its voters, and the controller lists them. The invariant
@@ -53,12 +55,15 @@ async def restore_backup(old: SimCluster, new: SimCluster) -> None:
     Args:
         old: A running cluster in which every group has joined.
         new: A cluster with the same groups and number of shards that has never been started.
+        after_backup: Runs while `old` still serves requests.
     """
     assert not any(node.lives for node in new.nodes.values()), "the new cluster was already started"
     assert new.nshards == old.nshards, "the clusters have different numbers of shards"
     sink = _MemorySink()
     cut = await _take_backup(old, sink)
     assert cut.sources.keys() == new.placement.keys(), "the clusters have different groups"
+    if after_backup is not None:
+        await after_backup()
     for node in old.nodes.values():
         node.kill()
     indexes = {gid: Index(source.opened.index) for gid, source in cut.sources.items()}

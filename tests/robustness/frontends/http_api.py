@@ -99,6 +99,12 @@ class Http:
     async def once(self, key: str, name: str, op: str, *args: Any) -> None:
         await getattr(Http(self._ask, self._pending, {"idempotency-key": name}), op)(key, *args)
 
+    async def write_at_one(self, key: str, op: str, *args: Any) -> None:
+        async def ask(method: str, target: str, *rest: Any) -> Any:
+            return await self._ask(method, f"{target}?consistency=one", *rest)
+
+        await getattr(Http(ask, self._pending), op)(key, *args)
+
     async def renew(self, key: str, version: int) -> bool:
         return not (await self._json("POST /renew", "", {"keys": [[key, version]]}))["gone"]
 
