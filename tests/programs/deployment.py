@@ -247,4 +247,4 @@ class Deployment:
         yield
         for victim in victims:
             cluster.restart(victim)
-        cluster.wait_until_healthy()
+        cluster.wait_until_healthy(600)  # A node may have missed thousands of jobs.

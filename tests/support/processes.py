@@ -505,14 +505,14 @@ class Cluster:
 
     # Looking
 
-    def wait_until_healthy(self) -> None:
+    def wait_until_healthy(self, seconds: float = SOON) -> None:
         """Wait until every node is running and every replica has caught up."""
 
         async def wait() -> None:
             async with self.eyes() as eyes:
-                await eyes.whole()
+                await eyes.whole(seconds)
 
-        run(wait())
+        run(wait(), seconds + 70)
 
     @asynccontextmanager
     async def eyes(self) -> AsyncIterator["Eyes"]:
