@@ -19,7 +19,9 @@ const services = {
       if (number >= 0) record(number);
       return number * number;
     };
-    new Worker("squares", square, options).on("error", crash);
+    // An outage can outlast a job's 30 s lock. The job then runs again, which the accounting checks.
+    const isLostLock = ({ message }) => /Missing lock|could not renew lock/.test(message);
+    new Worker("squares", square, options).on("error", (error) => isLostLock(error) || crash(error));
   },
 
   // Records the ID of each job that the event stream reports as completed after this event.
