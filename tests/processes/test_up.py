@@ -191,7 +191,7 @@ def _status_and_ctl(cluster: Cluster) -> None:
     ]
     assert status["health"]["alive"] == status["health"]["total"] == 3
     assert status["health"]["availability_percent"] == 100.0
-    assert status["requests"]["writes"] > 30
+    assert status["requests"]["writes"] > 10, "the batches were counted"
     assert status["requests"]["average_ms"] > 0
     assert status["served"] == {"shards": 8, "of": 8}
     assert [group["gid"] for group in status["groups"]] == [0, 1, 2]

@@ -17,7 +17,7 @@ import redis
 from labrpc.grpc import kv_pb2 as pb
 from shardkv import aio
 from shardkv.redis import segment_gc
-from tests.robustness import frontends
+from tests.robustness.frontends import grpc_api, http_api, python_client, redis_api
 from tests.robustness.generator import FEATURES
 from tests.robustness.model import Error
 from tests.robustness.steps import Call
@@ -42,7 +42,7 @@ class RealDeployment:
 
     def __init__(self, cluster: Cluster, kv: aio.Store, channel: grpc.aio.Channel) -> None:
         self._cluster, self.admin, self._channel = cluster, kv, channel
-        self.clients = frontends.ClientState(cluster.directory, self._export_native)
+        self.clients = python_client.ClientState(cluster.directory, self._export_native)
         self._gateways: dict[str, tuple[ExitStack, str]] = {}
         self._watchers: dict[str, redis.Redis] = {}
         self._one_command = asyncio.Lock()
@@ -69,15 +69,17 @@ class RealDeployment:
     def frontend(self, call: Call) -> Any:
         match call.via:
             case "python":
-                return self if call.op == "import_" else frontends.Python(self.admin, self.clients)
+                return (
+                    self if call.op == "import_" else python_client.Python(self.admin, self.clients)
+                )
             case "view":
-                return frontends.View(self.admin)
+                return python_client.View(self.admin)
             case "http":
-                return frontends.Http(partial(asyncio.to_thread, self._http), self.clients.pending)
+                return http_api.Http(partial(asyncio.to_thread, self._http), self.clients.pending)
             case "grpc":
-                return frontends.Grpc(self._grpc)
+                return grpc_api.Grpc(self._grpc)
         is_watcher = call.op in ("watch", "exec_watched")
-        return frontends.Redis(partial(asyncio.to_thread, self._redis, call.via, is_watcher))
+        return redis_api.Redis(partial(asyncio.to_thread, self._redis, call.via, is_watcher))
 
     def _http(self, method: str, target: str, body: bytes, headers: dict[str, str]) -> Any:
         host, port = self._cluster.endpoints[1].split(":")
@@ -111,7 +113,7 @@ class RealDeployment:
                 if is_watcher
                 else stack.enter_context(connected(self._gateways[via][1]))
             )
-            return frontends.ask_redis_py(client, *commands)
+            return redis_api.ask_redis_py(client, *commands)
 
     async def _cli(self, *words: str) -> bytes:
         async with self._one_command:

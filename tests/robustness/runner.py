@@ -10,7 +10,7 @@ from shardkv.errors import LockLost, OutcomeUnknown, ShardKVError
 from shardkv.node.error_types import error_type
 from tests.robustness.calls import COLLECTIONS, read_all
 from tests.robustness.checker import Checker, Violation
-from tests.robustness.frontends import ClientState
+from tests.robustness.frontends.python_client import ClientState
 from tests.robustness.frontends.replies import Versioned, visible
 from tests.robustness.model import MISMATCH, Entry, Error, Store
 from tests.robustness.redis_model import RESERVED
@@ -43,7 +43,7 @@ class Deployment(Protocol):
     clients: ClientState
 
     def frontend(self, call: Call) -> Any:
-        """Return the object from `frontends.py` that makes this call."""
+        """Return the object from `frontends/` that makes this call."""
 
     async def sweep(self) -> None:
         """Collect the segments that no collection refers to."""

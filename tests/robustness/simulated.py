@@ -37,7 +37,7 @@ from shardkv.redis.accounts import StoreSession
 from shardkv.redis.commands import keys as key_commands
 from shardkv.redis.gateway import Gateway
 from simulator.cluster import SimCluster, SimNode
-from tests.robustness import frontends
+from tests.robustness.frontends import grpc_api, http_api, python_client, redis_api
 from tests.robustness.model import PERMISSIONS, Error
 from tests.robustness.steps import KEYS, Call, Plan
 from tests.support import redis_cluster
@@ -103,7 +103,7 @@ class SimulatedDeployment:
     def __init__(self, plan: Plan, directory: Path) -> None:
         self._plan, self._directory = plan, directory
         self._loop: Any = asyncio.get_running_loop()
-        self.clients = frontends.ClientState(directory, self._export_native)
+        self.clients = python_client.ClientState(directory, self._export_native)
         self._gateways: dict[str, _Gateway] = {}
         self._clerks: dict[str, Clerk] = {}
         self._clusters = 0
@@ -172,15 +172,15 @@ class SimulatedDeployment:
             return self
         match call.via:
             case "python":
-                return frontends.Python(self._clerks[call.user], self.clients)
+                return python_client.Python(self._clerks[call.user], self.clients)
             case "view":
-                return frontends.View(self._clerks[call.user])
+                return python_client.View(self._clerks[call.user])
             case "http":
-                return frontends.Http(partial(self._http, call.user), self.clients.pending)
+                return http_api.Http(partial(self._http, call.user), self.clients.pending)
             case "grpc":
-                return frontends.Grpc(partial(self._grpc, call.user))
+                return grpc_api.Grpc(partial(self._grpc, call.user))
         is_watcher = call.op in ("watch", "exec_watched")
-        return frontends.Redis(partial(self._gateways[call.via].ask, call.user, is_watcher))
+        return redis_api.Redis(partial(self._gateways[call.via].ask, call.user, is_watcher))
 
     async def _http(self, name: str, method: str, target: str, body: bytes, headers: Any) -> Any:
         return await self._front.http.ask(method, target, body, headers | bearer(USERS[name]))

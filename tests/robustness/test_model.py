@@ -11,7 +11,7 @@ import redis
 from tests.robustness import redis_model
 from tests.robustness.calls import COLLECTIONS
 from tests.robustness.checker import Checker, Violation
-from tests.robustness.frontends import Redis, ask_redis_py
+from tests.robustness.frontends.redis_api import Redis, ask_redis_py
 from tests.robustness.generator import generate
 from tests.robustness.steps import UNKNOWN, Call, Outcome
 from tests.support.redis_wire import real_server

@@ -165,6 +165,12 @@ class Fair(World):
         for write, state in made:
             self.states[write.key] = state
 
+    def is_idempotent_retry(
+        self, gid: GroupId, index: Index, write: Commit, answer: Answer, *, changed: bool
+    ) -> bool:
+        assert write.once is None, "this model sends no idempotency keys"
+        return False
+
     # What groups apply
 
     def check(self, replica: Group, command: Command, overlay: Overlay) -> None:
