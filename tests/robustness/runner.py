@@ -43,7 +43,11 @@ class Deployment(Protocol):
     clients: ClientState
 
     def frontend(self, call: Call) -> Any:
-        """Return the object from `frontends/` that makes this call."""
+        """Return the object from `frontends/` that makes this call through its interface.
+
+        It has a method for each of the model's operations that the interface offers. A method
+        returns the result, in a `Versioned` if the reply has a version, or raises `model.Error`.
+        """
 
     async def sweep(self) -> None:
         """Collect the segments that no collection refers to."""
