@@ -25,7 +25,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.commands import JoiningGroup
 from shardctrler.types import CONTROLLER, GroupMember, ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.server.cluster_level import record_first_level
 from shardkv.server.group import GroupServer
 from shardkv.statemachine.phases import SETTLED, Phase

@@ -21,8 +21,8 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import MemberChange
 from shardkv.errors import ShardKVError
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.healing.observations import AVOID_SECONDS
-from shardkv.healing.planner import HealPolicy
 from simulator.cluster import SimCluster
 from simulator.operator import Operator
 

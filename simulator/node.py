@@ -29,14 +29,14 @@ from raft.ports import Disk, StateMachine
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import NodeAddresses
 from shardkv.datadir.disk_space import UNLIMITED, DiskSpace, DiskUsage
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.healing.healer import Healer
 from shardkv.healing.heartbeats import LocalNodeState
-from shardkv.healing.planner import HealPolicy
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.admin_service import AdminService
 from shardkv.node.assembly import GroupServices
 from shardkv.node.maintenance import Maintenance
-from shardkv.protocol.admin import NodeStatus, Work
+from shardkv.protocol.admin import STORAGE, NodeStatus, NodeStorage, Nothing, Work, rpc_handler
 from shardkv.server.node_services import NodeServices
 from shardkv.statemachine.phases import Phase
 from simulator.checkers import NodeSender, RaftInvariants, watch_drive
@@ -57,7 +57,7 @@ _HEALING: Final = {
     "create": "healing founded groups on new nodes",
     "move": "healing moved a replica further from others",
 }
-"""Probe names by the first word of a healing step (`shardkv.healing.planner.describe`)."""
+"""Probe names by the first word of a healing step (`shardkv.healing.step_types.describe`)."""
 
 
 class World(Protocol):
@@ -336,6 +336,11 @@ class SimNode:
         assert self.host is not None and self.assembly is not None and self.transport is not None
         admin = AdminService(lambda: self._node_status(boot), boot, self.host, self.assembly, rng)
         admin.serve(self.transport)
+        self.transport.serve(STORAGE, rpc_handler(Nothing, self._storage))
+
+    async def _storage(self, _: Nothing) -> NodeStorage:
+        rows = self.drive.disk(DATA).range(b"", b"\xff" * 9)
+        return NodeStorage(0, 0, sum(len(key) + len(value) for key, value in rows), 0)
 
     def _is_new(self, host: Host) -> bool:
         self._new = self._new and not host.replicas

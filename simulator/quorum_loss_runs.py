@@ -24,7 +24,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ConfigNumber, View
 from shardkv.errors import ShardKVError
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.protocol.admin import BadAdmin
 from shardkv.recovery.abandon_group import AbandonProcedure
 from shardkv.recovery.abandoned_shards import Losses

@@ -587,6 +587,17 @@ class StoreInvariants:
         loads = {gid: config.shards.count(gid) for gid in sorted(config.groups)}
         if not loads:
             return
+        counts = [before.shards.count(gid) for gid in before.groups]
+        is_join = config.groups.keys() > before.groups.keys()
+        moves = zip(before.shards, config.shards, strict=True)
+        targets = {new for old, new in moves if old != new}
+        if (
+            is_join
+            and counts
+            and max(counts) - min(counts) > 1
+            and targets.isdisjoint(before.groups)
+        ):
+            return  # Shards were placed deliberately, so the join left the other groups alone.
         if max(loads.values()) - min(loads.values()) > 1:
             self.observer.broke(
                 "S10", f"configuration {config.number} is unbalanced; shards per group: {loads}"

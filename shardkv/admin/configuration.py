@@ -12,6 +12,7 @@ from typing import Final
 from labrpc.transport import Address, Transport
 from raft.core.membership import VOTERS_MAX
 from raft.types import GroupId, GroupUuid, NodeId
+from shardctrler.assignment import join_command
 from shardctrler.client import ControllerClient
 from shardctrler.commands import Answer, Change, Code, Join, JoiningGroup, Leave
 from shardctrler.errors import ChangeRefused, ConfigChanged, error_of
@@ -155,11 +156,24 @@ async def join(
             ),
             timeout=deadline - asyncio.get_running_loop().time(),
         )
-    return await client.join(
-        [joining(spec, seen, nodes) for spec in specs],
-        expect=expect,
-        timeout=deadline - asyncio.get_running_loop().time(),
-    )
+    groups = Join(tuple([joining(spec, seen, nodes) for spec in specs]))
+    return await _publish_join(client, groups, expect, deadline)
+
+
+async def _publish_join(
+    client: ControllerClient, groups: Join, expect: ConfigNumber | None, deadline: float
+) -> ConfigNumber:
+    """Join complete groups without moving shards between the others."""
+    loop = asyncio.get_running_loop()
+    while True:
+        view = await client.newest(timeout=max(deadline - loop.time(), STATES_SECONDS))
+        change = join_command(view, groups)
+        number = view.config.number if expect is None and change is not groups else expect
+        try:
+            return await client.change(change, expect=number, timeout=deadline - loop.time())
+        except ConfigChanged:
+            if expect is not None:
+                raise
 
 
 async def leave(
@@ -372,7 +386,7 @@ def preview_config(view: View, change: Change) -> ShardConfig:
     """
     if change in (Join(()), Leave(())):
         return view.config
-    outcome = dry_run(view, change)
+    outcome = dry_run(view, join_command(view, change) if isinstance(change, Join) else change)
     if isinstance(outcome, Answer):
         error = error_of(outcome)
         assert error is not None, outcome

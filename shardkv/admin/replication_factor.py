@@ -1,7 +1,7 @@
 """Replication factors: where they come from, and which groups fall short of them.
 
 The controller stores the factors (`shardctrler/replication_factor.py`), and self-healing adds the
-missing replicas (`healing/planner.py`). A factor is set by:
+missing replicas (`healing/repair.py`). A factor is set by:
 
 - `--replicas` at bootstrap. A cluster bootstrapped by an older version records it from the same
   settings when it is restarted.

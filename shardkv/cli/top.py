@@ -34,7 +34,7 @@ from shardkv.cli.explain import health_report
 from shardkv.cli.node_health import ALIVE, DEAD, SUSPECT
 from shardkv.cli.request import Request, Seconds, cluster_options, known_locations, print_json, run
 from shardkv.diagnosis.ask_nodes import fetch_newest_view
-from shardkv.healing.planner import Health
+from shardkv.healing.cluster_view import Health
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.protocol.admin import NodeLoad, NodeStatus
 from shardkv.util.text import byte_size

@@ -4,7 +4,7 @@ A full disk stops a node, because a failed write is never retried. If all disks 
 the same rate, all its nodes stop. A node therefore rejects client writes while it still has space
 for what keeps the group running: terms, votes, membership changes, shard transfers and deletes. It
 resumes automatically at a higher watermark, and the gap prevents flapping. Leadership is
-transferred from a node with a full disk to one with free space (`healing/planner.py`).
+transferred from a node with a full disk to one with free space (`healing/leadership.py`).
 
 The *ballast* is a file that only reserves space. LevelDB needs free space to open a database,
 because it rewrites its log and tables. A node that stopped on a full disk could therefore not

@@ -1,167 +1,228 @@
-"""Automatic scale-out: choose the groups that rebalance data and load onto new nodes.
+"""The planner's rules for rebalancing, which give every node its share.
 
-This module performs no I/O. New groups are created on the new nodes and receive as many shards as
-any other group. No existing replica moves, so no quorum is ever at risk.
+They apply only if automatic scale-out is enabled, after all repairs, and while the cluster is calm:
+every member of every group is running, no membership is changing and no shard is migrating. The
+first rule that has a step wins:
 
-- Only active nodes without replicas are used. Scale-out terminates, because it never removes a
-  group and the shard count limits the number of groups.
-- A new group needs as many nodes as the replication factor. Fewer nodes remain spares, which
-  replace nodes that fail. So do nodes that share a failure domain: three processes on one new
-  machine would hold shards that are lost with that machine.
-- Spares form groups together with existing nodes only after one of those has exceeded a disk or
-  event loop threshold for a while (`is_crowded`). A single such group would not relieve any of its
-  members. The planner therefore creates as many groups at once as are needed for the fullest node
-  to hold clearly less, and for no node to hold as much as that node did. If no number of groups
-  achieves this, none is created.
-- New nodes get as many groups as the fullest existing node has, which evens out the load.
-- Interrupted work is resumed: a group that was bootstrapped but never joined gets its remaining
-  nodes and its shards.
+1. Create the groups that the number of nodes calls for (`layout.py`). A group whose creation was
+   interrupted is completed first.
+2. Move a replica to a node that has fewer (`layout.py`).
+3. Move shards to even out the load or the data (`shard_placement.py`).
+
+Invariants:
+
+- *No step lowers a group's fault tolerance.* See `layout.py`. A replica moves only while all of its
+  group's voters are caught up, and the new one catches up before the old one is removed.
+- *An outage never causes growth.* Fewer nodes can need more groups: five need five, and six only
+  two. While an active node is down, groups are therefore created only for a node that has never
+  held a replica. Cordoned nodes that hold replicas keep counting for the same reason.
+- *An operator's decision stands.* A cordoned node neither gives nor receives. A group that has left
+  keeps its place in the layout, so no new group replaces it. A node from which an operator has just
+  removed a replica receives nothing for a while.
+- *The rules do not undo each other.* The layout ignores load, and shard placement ignores
+  leadership and moves no replica.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Sequence
+from itertools import count, islice
+from statistics import median
+from typing import Final
 
+from shardctrler.node_states import NodeState
+from shardctrler.types import CONTROLLER
 from shardkv.admin.bootstrap import GroupSpec
-from shardkv.admin.replica_placement import (
-    Place,
-    added_closeness,
-    avoidable_failure_domain,
-    pick_spread_nodes,
+from shardkv.healing.cluster_view import FULL_DISK, ClusterView, GroupView, GrowthView
+from shardkv.healing.context import PlanningContext
+from shardkv.healing.layout import TOLERATED, Layout, groups_needed, new_groups, next_move
+from shardkv.healing.shard_placement import (
+    GAIN,
+    UNEVEN,
+    Weights,
+    mean_of,
+    node_totals,
+    peak_of,
+    plan_moves,
 )
-from shardkv.healing.leader_placement import FULL
+from shardkv.healing.step_types import CreateGroups, MoveReplica, MoveShards
+from shardkv.util.text import name_of, named
 
-FULL_DISK: Final = 0.6
-"""The fraction of disk in use at which a node counts as full. Migration itself needs space."""
-HYSTERESIS: Final = 0.1
-"""Hysteresis: how far below the thresholds a node must fall to stop counting as full."""
-MIN_IMPROVEMENT: Final = 0.15
-"""The minimum fraction by which new shared groups must reduce the fullest node's share."""
-SHARED_MAX: Final = 8
-"""The maximum number of groups created at once across spares and existing nodes."""
+FULLER: Final = 0.05
+"""A full node still receives data unless its disk is this much fuller than the median node's."""
 
 
-class UnjoinedGroup(NamedTuple):
-    """A group that was bootstrapped but has never joined a configuration."""
-
-    gid: int
-    nodes: tuple[str, ...]
-
-
-def next_groups(
-    new: Mapping[str, Place],
-    begun: tuple[UnjoinedGroup, ...],
-    *,
-    copies: int,
-    each: int,
-    first_gid: int,
-    best: Sequence[Place] = (),
-) -> tuple[GroupSpec, ...]:
-    """Return the groups to create or complete on new nodes.
-
-    Args:
-        new: The active nodes that hold no replicas, or only replicas of groups in `begun`.
-        copies: The replication factor.
-        each: The number of groups for each new node.
-        first_gid: The start of the range of group IDs that have never been used.
-        best: The best-spread placement that the cluster's nodes allow, or () if unknown.
-    """
-    free = dict(new)
-    sets: list[tuple[tuple[str, ...], list[int]]] = []
-    for group in sorted(begun, key=lambda group: (-len(group.nodes), group.gid)):
-        home = next((nodes for nodes, _ in sets if set(group.nodes) <= set(nodes)), None)
-        if home is None:
-            if not set(group.nodes) <= set(free):
-                continue  # The group includes existing nodes, so it was placed deliberately.
-            there = [free.pop(node) for node in group.nodes]
-            home = (*group.nodes, *pick_spread_nodes(free, copies - len(group.nodes), there))
-            free = {node: place for node, place in free.items() if node not in home}
-            sets.append((home, []))
-        next(gids for nodes, gids in sets if nodes == home).append(group.gid)
-    while len(free) >= copies:
-        home = pick_spread_nodes(free, copies)
-        if best and avoidable_failure_domain([free[node] for node in home], best):
-            break
-        free = {node: place for node, place in free.items() if node not in home}
-        sets.append((home, []))
-    specs = []
-    for nodes, gids in sets:
-        if len(nodes) < copies:
-            continue
-        missing = range(first_gid, first_gid + max(0, each - len(gids)))
-        first_gid = missing.stop
-        specs += [GroupSpec(gid, nodes) for gid in (*gids, *missing)]
-    return tuple(specs)
+def next_growth_step(context: PlanningContext) -> CreateGroups | MoveReplica | MoveShards | None:
+    growth = context.view.growth
+    if growth is None or not growth.taking_part or not context.is_calm():
+        return None
+    if any(context.held[n] and context.state(n).must_be_empty for n in context.nodes):
+        return None  # The layout is about to change.
+    layout = _layout(context, growth)
+    if unlocated := context.without_location():
+        if min(layout.replica_counts().values()) == 0:
+            context.why.append(
+                f"{named(unlocated, 'has', 'have')} no `location`, so empty nodes get no replicas"
+            )
+        return _move_shards(context, growth)
+    step = _create_groups(context, growth, layout) or _move_replica(context, growth, layout)
+    if step is not None:
+        return context.after_delay(step, context.policy.new_seconds - context.view.new_seconds)
+    _report_layout(context, growth, layout)
+    return _move_shards(context, growth)
 
 
-class NodeUsage(NamedTuple):
-    """A node's disk and event loop utilization, as fractions."""
-
-    disk: float = 0.0
-    loop: float = 0.0  # Excludes waiting for a CPU core, since another node there would wait too.
-
-
-def is_crowded(spare: NodeUsage, others: Iterable[NodeUsage], *, before: bool) -> bool:
-    """Return whether another node is full and the emptiest spare is clearly less full.
-
-    Args:
-        before: The previous result. If True, the thresholds are lowered by `HYSTERESIS`.
-    """
-    margin = HYSTERESIS if before else 0.0
-    return any(
-        (one.disk >= FULL_DISK - margin and spare.disk < one.disk - HYSTERESIS)
-        or (one.loop >= FULL - margin and spare.loop < one.loop - HYSTERESIS)
-        for one in others
+def usable_nodes(context: PlanningContext) -> tuple[str, ...]:
+    """Return the nodes that may receive a replica now, sorted by name."""
+    vacated = {node for group in context.view.groups for node in group.left}
+    return tuple(
+        node
+        for node in sorted(context.active)
+        if (seen := context.nodes[node]).has_disk_space and not seen.avoided and node not in vacated
     )
 
 
-def shared_groups(
-    spares: Mapping[str, Place],
-    others: Mapping[str, Place],
-    groups: Sequence[Iterable[str]],
-    begun: Sequence[UnjoinedGroup],
-    *,
-    copies: int,
-    most: int,
-    first_gid: int,
-) -> tuple[GroupSpec, ...]:
-    """Return groups across spares and other nodes that relieve the fullest node, or () if none do.
+def serving_groups(view: ClusterView) -> tuple[GroupSpec, ...]:
+    """Return the voters of the groups that own shards or, if known, take part without any."""
+    gids = set(view.owners) if view.growth is None else view.growth.taking_part
+    return tuple([_voters(group) for group in view.groups if group.gid in gids - {CONTROLLER}])
 
-    All groups, including the new ones, are assumed to own equally many shards.
 
-    Args:
-        groups: The nodes of each group that owns shards.
-        begun: Unjoined groups. Those that include a spare are completed.
-        most: The maximum number of groups that the shard count allows, including existing ones.
-    """
-    places = {**others, **spares}
-    count = dict.fromkeys(places, 0)
-    for nodes in groups:
-        for node in nodes:
-            count[node] = count.get(node, 0) + 1
-    fullest = max(count.values()) / max(1, len(groups))
-    left = [
-        group
-        for group in begun
-        if set(group.nodes) & set(spares) and set(group.nodes) <= set(places)
+def _voters(group: GroupView) -> GroupSpec:
+    return GroupSpec(group.gid, tuple([member.node for member in group.voters]))
+
+
+def _layout(context: PlanningContext, growth: GrowthView) -> Layout:
+    groups = tuple([_voters(group) for group in context.view.groups if group.gid in growth.known])
+    nodes = {node for group in groups for node in group.nodes}.union(usable_nodes(context))
+    places = tuple([(node, context.place(node)) for node in sorted(nodes)])
+    return Layout(places, groups, growth.shards, growth.copies)
+
+
+def _targets(context: PlanningContext) -> frozenset[str]:
+    """Return the usable nodes without those whose disks are full and fuller than most."""
+    typical = median([context.nodes[node].filled for node in context.live_nodes])
+    limit = max(FULL_DISK, typical + FULLER)
+    return frozenset([node for node in usable_nodes(context) if context.nodes[node].filled < limit])
+
+
+def _down(context: PlanningContext) -> list[str]:
+    return [n for n in context.nodes if context.is_active(n) and not context.is_running(n)]
+
+
+def _unjoined(context: PlanningContext, growth: GrowthView) -> list[GroupSpec]:
+    """Return the groups whose creation was interrupted after bootstrap but before the join."""
+    return [
+        GroupSpec(group.gid, tuple([member.node for member in group.members]))
+        for group in context.view.groups
+        if group.gid != CONTROLLER and group.gid not in growth.known
     ]
-    specs: list[GroupSpec] = []
-    for total in range(len(groups) + 1, min(most, len(groups) + SHARED_MAX) + 1):
-        if left:
-            gid, there = left[0].gid, list(left.pop(0).nodes)
-        else:
-            gid, there = first_gid, [min(spares, key=lambda node: (count[node], node))]
-            first_gid += 1
-        while len(there) < copies:
-            near = [places[node] for node in there]
-            free = [node for node in places if node not in there]
-            if not free:
-                return ()
-            there.append(
-                min(free, key=lambda node: (added_closeness(places[node], near), count[node], node))
-            )
-        for node in there:
-            count[node] += 1
-        specs.append(GroupSpec(gid, tuple(there)))
-        if not left and max(count.values()) / total <= fullest * (1 - MIN_IMPROVEMENT):
-            return tuple(specs)
-    return ()
+
+
+def _create_groups(
+    context: PlanningContext, growth: GrowthView, layout: Layout
+) -> CreateGroups | None:
+    usable, view = usable_nodes(context), context.view
+    begun = [group for group in _unjoined(context, growth) if set(group.nodes) <= set(usable)]
+    if _down(context) and not (begun or any(context.nodes[node].is_new for node in usable)):
+        return None
+    if not (needed := groups_needed(layout, growth.shards - len(growth.taking_part))):
+        return None
+    gids = [*growth.known, *[group.gid for group in view.groups]]
+    gids += [gid for node in view.nodes for gid, _ in node.replicas]
+    begun += [GroupSpec(gid, ()) for gid in islice(count(max(gids) + 1), needed)]
+    leaders = [group.leader for group in view.groups if group.gid in growth.taking_part]
+    specs = new_groups(layout, begun[:needed], usable, leaders)
+    return CreateGroups(specs, growth.number) if specs else None
+
+
+def _move_replica(
+    context: PlanningContext, growth: GrowthView, layout: Layout
+) -> MoveReplica | None:
+    groups = {group.gid: group for group in context.view.groups if group.gid in growth.taking_part}
+    if not all(context.is_caught_up(group) for group in groups.values()):
+        return None
+    # A node that has not yet dropped a removed replica cannot get a new one of that group.
+    members = {(group.gid, member.node) for group in groups.values() for member in group.members}
+    held = {(gid, n) for n in context.active for gid, _ in context.nodes[n].replicas}
+    busy = {gid for gid, _ in held - members} | {gid for gid in groups if groups[gid].learners}
+    sources = frozenset([node for node, _ in layout.places if context.is_active(node)])
+    move = next_move(layout, frozenset(groups.keys() - busy), sources, _targets(context))
+    if move is None:
+        return None
+    group = groups[move.gid]
+    (replica,) = [member.replica for member in group.voters if member.node == move.source]
+    return MoveReplica(move.gid, group.leader, move.source, replica, move.target, move.reason)
+
+
+def _report_layout(context: PlanningContext, growth: GrowthView, layout: Layout) -> None:
+    """Explain why a node is empty or holds far more than others, if no step can change that."""
+    for gid, nodes in _unjoined(context, growth):
+        context.why.append(
+            f"{name_of(gid)} was created but has no shards yet; run `shardkv ctl join "
+            f"{gid}={','.join(nodes)}`"
+        )
+    counts, room = layout.replica_counts(), growth.shards - len(growth.taking_part)
+    ratio, fullest = peak_of(counts)
+    if empty := [node for node, replicas in counts.items() if not replicas]:
+        problem = f"{named(empty, 'holds', 'hold')} no data"
+    elif ratio > TOLERATED:
+        problem = f"{fullest} holds {ratio:.2f} times its share of the replicas"
+    else:
+        return
+    closed = sorted(counts.keys() - _targets(context))
+    cordoned = [node for node in closed if context.state(node) is NodeState.CORDONED]
+    if (down := _down(context)) and groups_needed(layout, room):
+        cause = (
+            f"no groups are created while {named(down, 'is', 'are')} down; if that is permanent, "
+            f"run `shardkv ctl forget {down[0]}`"
+        )
+    elif room <= 0:
+        cause = f"{growth.shards} shards are too few for more groups"
+    elif cordoned:
+        cause = named(cordoned, "is cordoned", "are cordoned")
+    elif closed:
+        cause = f"{named(closed, 'is', 'are')} short of disk space, or avoided for now"
+    elif len({place for _, place in layout.places}) > 1:
+        cause = (
+            "a more even layout would not survive the loss of a failure domain; add nodes to the "
+            "smaller domains"
+        )
+    else:
+        cause = f"{growth.shards} shards cannot be divided more evenly"
+    context.why.append(f"{problem}: {cause}")
+
+
+def _move_shards(context: PlanningContext, growth: GrowthView) -> MoveShards | None:
+    view, groups = context.view, serving_groups(context.view)
+    measured, kinds = view.measurements, view.measurements.by_kind()
+    for kind, samples in kinds.items():
+        weights = mean_of(samples)
+        totals = node_totals(view.owners, groups, weights)
+        ratio, node = peak_of(totals)
+        if ratio < UNEVEN:
+            continue
+        reason = f"{node} has {ratio:.2f} times the mean {kind}"
+        others = next((each for name, each in kinds.items() if name != kind), ())
+        targets = _targets(context)
+        if moves := plan_moves(view.owners, groups, samples, others, measured.pinned, targets):
+            step = MoveShards(moves, growth.number, reason)
+            return context.after_delay(step, measured.seconds_left)
+        shards = [s for s, gid in enumerate(view.owners) if node in dict(groups).get(gid, ())]
+        cause = _obstacle(kind, weights, shards, totals[node], measured.pinned)
+        context.why.append(f"{reason}, but {cause}")
+    return None
+
+
+def _obstacle(
+    kind: str, weights: Weights, shards: Sequence[int], total: float, pinned: frozenset[int]
+) -> str:
+    """Explain why no plan relieves a node that has these shards and this total weight."""
+    largest = max(shards, key=weights.__getitem__)
+    if (share := weights[largest] / total) >= 1 - 2 * GAIN:
+        command = "hot" if kind == "load" else "usage"
+        return (
+            f"moving shards cannot help: shard {largest} alone has {share:.0%} of that. Run "
+            f"`shardkv {command}` to find the keys"
+        )
+    if sum(weights[shard] for shard in shards if shard in pinned) >= total / 2:
+        return "its shards have moved recently, and stay where they are for now"
+    return f"no move would lower that by {GAIN:.0%} in every recent sample"

@@ -30,6 +30,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Final
 
 from labrpc.errors import Refused, RpcError
@@ -42,39 +43,50 @@ from shardctrler.growth import auto_grow_enabled
 from shardctrler.node_states import NodeState, is_migrated, record_of, set_states_command, states_in
 from shardctrler.replication_factor import is_metadata_record
 from shardctrler.types import CONTROLLER, Directory, View
-from shardkv.admin.cordons import migrating, out_of_service
+from shardkv.admin.cordons import migrating
 from shardkv.admin.operator import is_mismatch
 from shardkv.admin.replication_factor import desired_replication
 from shardkv.diagnosis.ask_nodes import answer_of, ask
 from shardkv.errors import ShardKVError
 from shardkv.healing import planner
+from shardkv.healing.balance_report import balance_report
+from shardkv.healing.cluster_view import (
+    ClusterView,
+    GrowthView,
+    HealPolicy,
+    Health,
+    NodeView,
+    health,
+    leader_counts,
+)
+from shardkv.healing.growth import serving_groups
 from shardkv.healing.heartbeats import LocalNodeState, full_heartbeat, serve_heartbeats
 from shardkv.healing.observations import BEAT_SECONDS, ClusterObserver, StartedChange
-from shardkv.healing.planner import (
+from shardkv.healing.planner import Plan
+from shardkv.healing.shard_samples import ShardSamples, measure_shards
+from shardkv.healing.state_updates import state_updates
+from shardkv.healing.step_types import (
     AbortChange,
     AddVoters,
-    ClusterView,
     GatherLeaders,
-    GrowthView,
     HealingStep,
-    HealPolicy,
     LeaderTransfer,
     MoveReplica,
-    NodeView,
-    Plan,
+    MoveShards,
     ReplaceReplica,
     describe,
     gids_of,
 )
-from shardkv.healing.state_updates import state_updates
 from shardkv.healing.steps import execute_step
 from shardkv.limits import COPIES
 from shardkv.protocol.admin import (
+    BALANCE,
     BEAT,
     BEAT_2,
     HEALTH,
     SILENT,
     BadAdmin,
+    BalanceReport,
     Beat,
     FullBeat,
     HealthReport,
@@ -139,6 +151,7 @@ class Healer:
         self._watch: ClusterObserver | None = None
         self._seen = ClusterView(nodes=(), groups=())
         self._plan = Plan(None, ())
+        self._samples = ShardSamples(policy)
         self._done: deque[str] = deque(maxlen=DONE_MAX)
         self._task: asyncio.Task[None] | None = None
         self._reported_at = float("-inf")  # when this node last sent or received a report
@@ -146,6 +159,7 @@ class Healer:
         """The last report received, kept until this node starts polling."""
         serve_heartbeats(transport, host, own, moving)
         transport.serve(HEALTH, rpc_handler(Nothing, self._report))
+        transport.serve(BALANCE, rpc_handler(Nothing, self._balance))
         transport.serve(SILENT, rpc_handler(SilentNodes, self._hear))
 
     def start(self) -> None:
@@ -213,22 +227,32 @@ class Healer:
         emptied = [name for name, found in full.items() if not (found.new or found.beat.replicas)]
         inferred = migrating(directory, emptied)
         states = states_in(directory) | inferred
-        self._seen = watch.view(
-            beats, full, known, replication_factor, growth, states, self._policy, now
-        )
+        seen = watch.view(beats, full, known, replication_factor, growth, states, self._policy, now)
+        owners = tuple(map(int, view.config.shards))
+        self._seen = replace(seen, owners=owners, measurements=self._samples.observe(owners, now))
         await self._tell({str(node): found.client for node, found in nodes.items()}, beats, now)
         plan = self._plan = planner.plan(self._seen, self._policy)
         if now - watch.began >= RECORD_AFTER_SECONDS:
             await self._record_states(view, inferred)
             watch.looked_at = loop.time()
         if plan.step is not None:
-            await self._act(plan.step, directory, watch, now)
+            await self._act(plan.step, view, watch, now)
+        elif growth is not None and self._samples.is_due(now):
+            await self._sample(directory, now)
+            watch.looked_at = loop.time()
 
-    async def _act(
-        self, step: HealingStep, directory: Directory, watch: ClusterObserver, now: float
-    ) -> None:
+    async def _sample(self, directory: Directory, now: float) -> None:
+        """Measure the shards, unless all groups have the same nodes, where no move would help."""
+        groups = serving_groups(self._seen)
+        nodes = {node for group in groups for node in group.nodes}
+        clients = {str(n): found.client for n, found in directory.nodes.items() if n in nodes}
+        if any(0 < len(group.nodes) < len(nodes) for group in groups):
+            measured = await measure_shards(self._transport, clients, self._seen.owners, groups)
+            self._samples.add(*measured, now)
+
+    async def _act(self, step: HealingStep, view: View, watch: ClusterObserver, now: float) -> None:
         """Execute the step chosen by the poll at time `now`."""
-        loop, nodes = asyncio.get_running_loop(), directory.nodes
+        loop = asyncio.get_running_loop()
         log.info("healing: %s", describe(step))
         if isinstance(step, ReplaceReplica | AddVoters | MoveReplica):
             group = self._seen.group(step.gid)
@@ -240,16 +264,17 @@ class Healer:
                     (step.to,), (step.replica,), group.next_id, isinstance(step, MoveReplica)
                 )
             )
+        if isinstance(step, MoveReplica):
+            watch.moved_off.add((step.gid, step.away))
+        if isinstance(step, MoveShards):
+            self._samples.planned(now)
         if isinstance(step, LeaderTransfer | GatherLeaders):
             watch.transferred_at = now
             watch.handed_on |= dict.fromkeys(gids_of(step), step.to)
         if isinstance(step, AbortChange) and step.blamed:
             watch.avoided_at[step.blamed] = now
-        clients = {str(node): addresses.client for node, addresses in nodes.items()}
         try:
-            await execute_step(
-                step, self._transport, clients, self._controller, out_of_service(directory)
-            )
+            await execute_step(step, self._transport, view, self._controller)
             self._done.append(describe(step))
         except (ShardKVError, ShardCtrlerError) as error:  # The next poll shows the outcome.
             log.info("healing: %s: %s", describe(step), error)
@@ -272,9 +297,7 @@ class Healer:
         # The migration has to query every empty node, so it waits for those that may be restarting.
         members = {member.node for group in seen.groups for member in group.members}
         migrated = is_migrated(observed) or all(
-            node.running
-            or node.node in members
-            or planner.health(node, seen, policy) is planner.Health.DEAD
+            node.running or node.node in members or health(node, seen, policy) is Health.DEAD
             for node in seen.nodes
         )
         if set_states_command(view, updates, migrated=migrated) is None:
@@ -370,6 +393,15 @@ class Healer:
     async def _report(self, _: Nothing) -> HealthReport:
         return self.report()
 
+    async def _balance(self, _: Nothing) -> BalanceReport:
+        return self.balance()
+
+    def balance(self) -> BalanceReport:
+        """Return how even the cluster is. The report is empty unless this healer is active."""
+        if self._watch is None or not self.leads:
+            return BalanceReport(0, 0, (), ())
+        return balance_report(self._seen, self._policy)
+
     def report(self) -> HealthReport:
         """Return the observations and plan, which are empty unless this healer is active."""
         watch, policy, seen = self._watch, self._policy, self._seen
@@ -377,7 +409,7 @@ class Healer:
         if watch is None or not self.leads:
             return HealthReport(0, int(policy.heal), grace_ms, 0, (), "", (), tuple(self._done))
         now = asyncio.get_running_loop().time()
-        led = planner.leader_counts(seen)
+        led = leader_counts(seen)
         return HealthReport(
             1,
             int(policy.heal),
@@ -386,7 +418,7 @@ class Healer:
             tuple(
                 NodeHealth(
                     node.node,
-                    planner.health(node, seen, policy).value,
+                    health(node, seen, policy).value,
                     int(node.silent_seconds * 1000),
                     int(node.has_disk_space),
                     int(node.quick),

@@ -12,8 +12,10 @@ from raft.types import GroupId
 from shardctrler.node_states import NodeState
 from shardctrler.types import CONTROLLER, RETIRED
 from shardkv.admin.replica_placement import place
-from shardkv.healing import planner
-from shardkv.healing.planner import ClusterView, GroupView, GrowthView, HealPolicy, NodeView
+from shardkv.healing import failure_domains, leadership
+from shardkv.healing.cluster_view import ClusterView, GroupView, GrowthView, HealPolicy, NodeView
+from shardkv.healing.context import PlanningContext
+from shardkv.healing.growth import usable_nodes
 from shardkv.protocol.admin import Beat, FullBeat, LedGroup, MemberStatus
 
 BEAT_SECONDS: Final = 0.8
@@ -51,12 +53,7 @@ class ClusterObserver:
         self.orphans_since: dict[int, float] = {}
         self.wiped_since: dict[int, tuple[tuple[int, ...], float]] = {}
         self.ours: dict[int, StartedChange] = {}
-        # the node that should lead more groups, and since when
-        self.misplaced: tuple[str, float] = ("", now)
-        self.too_close: tuple[tuple[int, str, str], float] = ((0, "", ""), now)
-        self.newcomers: tuple[tuple[str, ...], float] = ((), now)  # the empty nodes, and since when
-        # since when there have been both spares and a full node
-        self.crowded_since: float | None = None
+        self._conditions: dict[str, tuple[object, float]] = {}  # each value, and since when
         self.avoided_at: dict[str, float] = {}  # when creating a replica last failed on each node
         self.failed_at: dict[int, float] = {}  # when a step last failed for each group
         self.transferred_at = float("-inf")
@@ -67,6 +64,7 @@ class ClusterObserver:
         self.voters: dict[int, frozenset[str]] = {}  # each group's voters at the last poll
         # when a voter was removed from a running node
         self.left_at: dict[tuple[int, str], float] = {}
+        self.moved_off: set[tuple[int, str]] = set()  # the voters that this healer is moving
         self.looked_at = now
 
     def view(
@@ -148,26 +146,21 @@ class ClusterObserver:
 
     def _timed(self, view: ClusterView, policy: HealPolicy, now: float) -> ClusterView:
         """Return the view with how long each delayed step has been called for."""
-        to = planner.misplaced(view, policy)
-        if to != self.misplaced[0]:
-            self.misplaced = to, now
-        new = planner.newcomers(view, policy)
-        if new != self.newcomers[0]:
-            self.newcomers = new, now
-        if not planner.crowded(view, policy, before=self.crowded_since is not None):
-            self.crowded_since = None
-        elif self.crowded_since is None:
-            self.crowded_since = now
-        close = planner.poorly_spread_group(view, policy)
-        if close != self.too_close[0]:
-            self.too_close = close, now
+        context = PlanningContext(view, policy)
+        transfer = leadership.placement_transfers(context, ready=False)
+        move = failure_domains.spreading_move(context)
         return replace(
             view,
-            uneven_seconds=now - self.misplaced[1],
-            new_seconds=now - self.newcomers[1],
-            crowded_seconds=None if self.crowded_since is None else now - self.crowded_since,
-            close_seconds=now - self.too_close[1],
+            uneven_seconds=self._lasted("leaders", transfer and transfer.to, now),
+            new_seconds=self._lasted("nodes", usable_nodes(context), now),
+            close_seconds=self._lasted("spread", move and (move.gid, move.away, move.to), now),
         )
+
+    def _lasted(self, name: str, value: object, now: float) -> float:
+        """Return for how long a condition has had this value."""
+        if name not in self._conditions or self._conditions[name][0] != value:
+            self._conditions[name] = value, now
+        return now - self._conditions[name][1]
 
     def _node(self, node: str, found: Beat | None, full: FullBeat | None, now: float) -> NodeView:
         if found is None:
@@ -192,6 +185,7 @@ class ClusterObserver:
             machine=work.machine,
             place=place(full.location, work.machine),
             filled=full.filled / 1000,
+            is_new=bool(full.new),
         )
 
     def _group(
@@ -258,10 +252,12 @@ class ClusterObserver:
     def _left(
         self, led: LedGroup, running: Collection[str], since: float, now: float
     ) -> tuple[str, ...]:
-        """Return the nodes whose voter was removed while they were running, at or after `since`."""
+        """Return the nodes whose voter an operator removed while they ran, at or after `since`."""
         voters = frozenset([member.node for member in led.voters])
         for node in self.voters.get(led.gid, voters) - voters:
-            if node in running:
+            if (led.gid, node) in self.moved_off:
+                self.moved_off.remove((led.gid, node))
+            elif node in running:
                 self.left_at[led.gid, node] = now
         self.voters[led.gid] = voters
         self.left_at = {which: at for which, at in self.left_at.items() if at >= since}

@@ -6,7 +6,7 @@ drained node is in use again.
 """
 
 from shardctrler.node_states import NodeState
-from shardkv.healing.planner import ClusterView, NodeView
+from shardkv.healing.cluster_view import ClusterView, NodeView
 
 
 def state_updates(view: ClusterView) -> dict[str, NodeState]:

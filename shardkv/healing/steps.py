@@ -7,25 +7,28 @@ it is still valid, and a change that another process started in the meantime tak
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from types import UnionType
 from typing import Final
 
 from labrpc.transport import Transport
+from shardctrler.assignment import move_shards_command
 from shardctrler.client import ControllerClient
-from shardctrler.types import ConfigNumber
+from shardctrler.types import ConfigNumber, View
 from shardkv.admin import configuration, replica_moves
 from shardkv.admin.bootstrap import Complete, RemoveLearners
+from shardkv.admin.cordons import out_of_service
 from shardkv.admin.operator import Operator
 from shardkv.admin.replica_moves import BeginChange, MemberChange, MoveLeader
-from shardkv.healing import planner
-from shardkv.healing.planner import (
+from shardkv.healing.step_types import (
     AbortChange,
     AddVoters,
     CreateGroups,
     GatherLeaders,
+    HealingStep,
     LeaderTransfer,
     MoveReplica,
+    MoveShards,
     ReplaceReplica,
 )
 from shardkv.protocol.admin import Seen, leader_of
@@ -39,22 +42,17 @@ BOOTSTRAP_SECONDS: Final = 10.0
 
 
 async def execute_step(
-    step: planner.HealingStep,
-    transport: Transport,
-    nodes: Mapping[str, str],
-    controller: ControllerClient,
-    avoid: Collection[str] = (),
+    step: HealingStep, transport: Transport, view: View, controller: ControllerClient
 ) -> None:
     """Execute a step. The resulting change continues automatically through the group's log.
 
     Args:
-        nodes: The client address of every registered node.
-        avoid: The nodes that are out of service.
+        view: The configuration and directory on which the step is based.
 
     Raises:
         MembersRefused: The step is not allowed in the current state and had no effect.
         Unavailable: The step timed out.
-        ShardCtrlerError: A controller request failed while groups were being created.
+        ShardCtrlerError: A controller request failed.
     """
     now = asyncio.get_running_loop().time()
     if isinstance(step, CreateGroups):
@@ -68,7 +66,12 @@ async def execute_step(
             progress=log.info,
         )
         return
-    operator = Operator(transport, nodes)
+    if isinstance(step, MoveShards):
+        command = move_shards_command(view, dict(step.moves))
+        await controller.change(command, expect=ConfigNumber(step.number), timeout=STEP_SECONDS)
+        return
+    clients = {str(node): addresses.client for node, addresses in view.directory.nodes.items()}
+    operator, avoid = Operator(transport, clients), out_of_service(view.directory)
     if isinstance(step, GatherLeaders):
         await operator.execute_concurrently(
             lambda seen: [

@@ -144,8 +144,8 @@ class GroupServices:
         self.reads = ReadService(transport, self.service, lambda: self.feed.view, self.page)
         self.change_feed = ChangeFeedService(transport, self.service)
         self.queues = QueueService(transport, self.change_feed)
-        self.usage = UsageService(transport, self.service)
         self.shard_sizes = ShardSizes(self.service)
+        self.usage = UsageService(transport, self.service, self.shard_sizes)
         owners = SessionOwners(transport, self.service.groups, lambda: self.feed.view)
         self.limited = AuthorizingService(
             self.service, self.reads, owners, ChunkOwners(self._clean_by)

@@ -37,7 +37,7 @@ from shardkv.diagnosis.events import (
 )
 from shardkv.diagnosis.readiness import LAG_ENTRIES_MAX, OLD_MS
 from shardkv.diagnosis.survey import Survey, survey
-from shardkv.healing.planner import NodeView
+from shardkv.healing.cluster_view import NodeView
 from shardkv.protocol import admin
 from shardkv.protocol.admin import Done, Nothing, rpc_handler
 from shardkv.protocol.data_directories import NodeLocation

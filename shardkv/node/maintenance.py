@@ -10,9 +10,9 @@ from random import Random
 from labrpc.transport import Transport
 from raft.host.host import Host
 from raft.types import GroupId
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.healing.healer import Healer
 from shardkv.healing.heartbeats import LocalNodeState
-from shardkv.healing.planner import HealPolicy
 from shardkv.node.assembly import GroupServices
 from shardkv.node.replica_removal import ReplicaRemoval
 from shardkv.verify.service import VerifyService

@@ -560,6 +560,27 @@ class NodeHealth(NamedTuple):
     replicas: int  # number of groups whose leaders list it as a member
 
 
+BALANCE: Final = "admin.balance"
+"""Asks the controller's leader how even the cluster is. Versions up to 0.5.0 lack it."""
+
+
+class Peak(NamedTuple):
+    """The node with the largest share of something."""
+
+    kind: str  # "shards", "load" or "data"
+    node: str
+    ratio: int  # its share divided by an equal share, in thousandths
+
+
+class BalanceReport(NamedTuple):
+    """The reply to `BALANCE`."""
+
+    leads: int  # 0 if this node is not the controller's leader; ignore the other fields then
+    enabled: int  # 0 if automatic scale-out or self-healing is disabled
+    peaks: tuple[Peak, ...]  # "load" and "data" are present only while they are being measured
+    notes: tuple[str, ...]  # the next step and its reason, or why no step can help
+
+
 class HealthReport(NamedTuple):
     """The cluster's health and the self-healing plan, as reported by the controller's leader."""
 

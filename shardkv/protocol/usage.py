@@ -6,6 +6,9 @@ cursor is one key per shard, so any replica of the group that has the shard can 
 
 `usage.hot` returns the traffic that one node has served recently (`server/traffic_sampler.py`).
 
+`usage.sizes` returns the last measured size of each shard that a node leads
+(`server/shard_sizes.py`).
+
 A node that predates these RPCs rejects them with `UNIMPLEMENTED`.
 """
 
@@ -16,6 +19,7 @@ from shardkv.limits import KEY_BYTES_MAX
 
 SCAN: Final = "usage.scan"
 HOT: Final = "usage.hot"
+SIZES: Final = "usage.sizes"
 
 LIMIT_DEFAULT: Final = 10
 LIMIT_MAX: Final = 100
@@ -78,6 +82,19 @@ class HotReply(NamedTuple):
     """Each active shard, with its read rate and its write rate."""
     read_keys: tuple[tuple[bytes, int], ...]
     written_keys: tuple[tuple[bytes, int], ...]
+
+
+class ShardBytes(NamedTuple):
+    """The size of one shard. See `ShardStep`."""
+
+    shard: int
+    size: int
+    file_size: int
+
+
+class SizesReply(NamedTuple):
+    shards: tuple[ShardBytes, ...]
+    """The shards that have been measured so far. The request starts a measurement of the others."""
 
 
 def check_selection(prefix: bytes, limit: int) -> None:

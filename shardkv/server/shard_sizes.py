@@ -1,7 +1,8 @@
-"""The sizes of the shards that a node leads, measured in the background for its metrics.
+"""The sizes of the shards that a node leads, measured in the background.
 
-A scrape returns the latest measurements and starts the next pass if one is due. A node that is not
-scraped therefore never scans, and frequent scrapes cause no additional work.
+The metrics and shard placement use them. A query returns the latest measurements and starts the
+next pass if one is due. A node that is not asked therefore never scans, and frequent queries cause
+no additional work.
 """
 
 import asyncio

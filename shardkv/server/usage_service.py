@@ -6,21 +6,25 @@ from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.types import GroupId
 from shardkv.errors import InvalidArgument
-from shardkv.protocol.admin import rpc_handler
+from shardkv.protocol.admin import Nothing, rpc_handler
 from shardkv.protocol.usage import (
     HOT,
     RATE_SCALE,
     SCAN,
+    SIZES,
     STEP_SHARDS_MAX,
     HotReply,
     HotRequest,
     ScanReply,
     ScanRequest,
+    ShardBytes,
+    SizesReply,
     check_options,
     check_selection,
 )
 from shardkv.server.reads import ReplicaReads
 from shardkv.server.service import INVALID, StoreService
+from shardkv.server.shard_sizes import ShardSizes
 from shardkv.server.size_scan import scan_step
 from shardkv.server.traffic_sampler import Traffic
 
@@ -28,10 +32,11 @@ from shardkv.server.traffic_sampler import Traffic
 class UsageService:
     """Serves the RPCs of `shardkv/protocol/usage.py`."""
 
-    def __init__(self, transport: Transport, service: StoreService) -> None:
-        self._service = service
+    def __init__(self, transport: Transport, service: StoreService, sizes: ShardSizes) -> None:
+        self._service, self._sizes = service, sizes
         transport.serve(SCAN, rpc_handler(ScanRequest, self.scan))
         transport.serve(HOT, rpc_handler(HotRequest, self.hot))
+        transport.serve(SIZES, rpc_handler(Nothing, self.sizes))
 
     async def scan(self, request: ScanRequest) -> ScanReply:
         """Run one step of a scan after a read barrier, on the leader or a follower."""
@@ -75,6 +80,10 @@ class UsageService:
             for shard in reads | writes
         ]
         return HotReply(tuple(shards), keys(sampler.reads), keys(sampler.writes))
+
+    async def sizes(self, _: Nothing) -> SizesReply:
+        latest = sorted(self._sizes.latest().items())
+        return SizesReply(tuple([ShardBytes(at, one.size, one.file_size) for at, one in latest]))
 
 
 def _scaled(rate: float) -> int:

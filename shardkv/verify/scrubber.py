@@ -17,7 +17,7 @@ lost:
 That replica is then told to stop. It confirms the difference against its own digest, and deletes
 its data once the others can commit without it (`replica_eviction.py`). The group then treats it as
 a voter that lost its disk: its ID never votes again, and self-healing replaces it with a new
-replica copied from the others (`healing/planner.py`). If it was the leader, another replica takes
+replica copied from the others (`healing/repair.py`). If it was the leader, another replica takes
 over when it stops, so it is never the source of that copy.
 """
 

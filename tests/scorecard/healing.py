@@ -7,9 +7,9 @@ import pytest
 from raft.core.election_timeout import SharedElectionTimeout
 from raft.core.status import RaftStatus
 from shardkv.admin import replication_factor
-from shardkv.healing import growth, leader_placement
-from shardkv.healing.growth import UnjoinedGroup
-from shardkv.healing.planner import GrowthView, _Planner
+from shardkv.healing import leader_placement
+from shardkv.healing.context import PlanningContext
+from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
 Patch = pytest.MonkeyPatch
@@ -18,17 +18,6 @@ Patch = pytest.MonkeyPatch
 def each_replica_waits_as_it_likes(patch: Patch) -> None:
     rng = Random(1)
     patch.setattr(SharedElectionTimeout, "share", lambda self, now: rng.random())
-
-
-def begun_is_what_takes_no_part(patch: Patch) -> None:
-    def begun(self: _Planner, growth: GrowthView) -> tuple[UnjoinedGroup, ...]:
-        return tuple(
-            UnjoinedGroup(group.gid, tuple(member.node for member in group.members))
-            for group in self._view.groups
-            if group.gid not in {0, *growth.taking_part}
-        )
-
-    patch.setattr(_Planner, "_begun", begun)
 
 
 def rows() -> list[Row]:
@@ -50,20 +39,23 @@ def rows() -> list[Row]:
             tests("tests/simulation/test_leader_placement.py::"
                   "test_a_node_that_stops_hands_all_its_groups_to_one")),
         Row("V05", "a replica is rebalanced while another one lags",
-            lambda p: p.setattr(_Planner, "_is_well", lambda self, group: True), ("test",),
-            tests("tests/shardkv/healing/test_growth.py::"
-                  "test_a_replica_moves_only_while_all_is_well")),
-        Row("V06", "a group that has left is bootstrapped again",
-            begun_is_what_takes_no_part, ("test",), tests("tests/shardkv/healing/test_growth.py::"
-                  "test_a_group_that_left_is_not_called_back")),
-        Row("V07", "spare nodes get groups that relieve no other node",
-            lambda p: p.setattr(growth, "MIN_IMPROVEMENT", -9.0), ("test",),
-            tests("tests/shardkv/healing/test_growth.py::"
-                  "test_groups_on_spares_and_others_relieve_the_fullest[3-1-1]")),
-        Row("V08", "the threshold for a full node has no hysteresis",
-            lambda p: p.setattr(growth, "HYSTERESIS", 0.0), ("test",),
-            tests("tests/shardkv/healing/test_growth.py::"
-                  "test_who_is_full_stays_so_until_well_below_the_limit")),
+            lambda p: p.setattr(PlanningContext, "is_caught_up", lambda self, group: True),
+            ("test",), tests("tests/shardkv/healing/test_growth.py::"
+                             "test_a_replica_stays_while_another_one_lags")),
+        Row("V06", "a group that has left is replaced by a new one",
+            Edit("shardkv.healing.growth", "if group.gid in growth.known]",
+                 "if group.gid in growth.taking_part]"),
+            ("test",), tests("tests/shardkv/healing/test_growth.py::"
+                             "test_a_group_that_has_left_is_neither_joined_again_nor_replaced")),
+        Row("V07", "an outage causes new groups",
+            Edit("shardkv.healing.growth", "if _down(context) and not", "if False and not"),
+            ("test",), tests("tests/shardkv/healing/test_growth.py::"
+                "test_a_successor_relieves_the_node_that_stood_in_for_a_dead_one")),
+        Row("V08", "a replica moves into a failure domain that its group already uses",
+            Edit("shardkv.healing.layout", "if _keeps_spread(g.nodes, source, target, places)",
+                 "if target not in g.nodes"),
+            ("test",), tests("tests/shardkv/healing/test_growth.py::"
+                             "test_a_fourth_machine_takes_its_share[3]")),
         Row("V09", "scale-out restores a replica that an operator removed",
             lambda p: p.setattr(replication_factor, "_with_factor", lambda wishes, gid,
                 copies: wishes),

@@ -21,7 +21,7 @@ from shardkv.backup.create import BackupCreator, BackupFailed, ConsistentCut
 from shardkv.backup.manifest import GroupFile, Manifest, decode, encode
 from shardkv.backup.restore import GroupBootstrap, create_first_replica
 from shardkv.backup.rows import BackupDamaged, RowReader, check_cut
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.protocol import admin as messages
 from shardkv.protocol.backup import NEXT, OPEN, NextChunk, OpenSnapshot, SnapshotOpened
 from shardkv.statemachine.rows import DATA, copy_of, decode_row, prefix_of

@@ -28,8 +28,8 @@ from shardkv.admin.operator import ChangeAborted, MembersRefused, Operator, Unkn
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import MemberChange, next_step
 from shardkv.errors import ShardKVError, Unfinished
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.healing.healer import Healer
-from shardkv.healing.planner import HealPolicy
 from shardkv.node import admin_service
 from shardkv.protocol.admin import CREATE_GROUP, CreateGroup, encode
 from simulator.cluster import SimCluster

@@ -20,7 +20,7 @@ from shardkv.admin.operator import Operator
 from shardkv.client.clerk import Clerk
 from shardkv.diagnosis.ask_nodes import answer_of
 from shardkv.errors import NotOneShard, Unavailable
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.protocol import admin as calls
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.feature_levels import SPEAKS

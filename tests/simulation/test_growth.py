@@ -2,6 +2,9 @@
 
 import asyncio
 from collections import Counter
+from collections.abc import Sequence
+from itertools import cycle
+from math import inf
 from random import Random
 
 import pytest
@@ -11,9 +14,9 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.client.clerk import Clerk
-from shardkv.datadir.disk_space import DiskUsage
 from shardkv.errors import ShardKVError
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing import shard_samples
+from shardkv.healing.cluster_view import HealPolicy
 from simulator.cluster import SimCluster
 from tests.support.healing_cluster import all_known, controller, given, lasting, until, voters
 from tests.support.seeds import some
@@ -24,7 +27,7 @@ OLD, NEW = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 FIRST, SECOND = GroupId(1), GroupId(2)
 POLICY = HealPolicy(
     grace_seconds=60.0, dead_seconds=3.0, uneven_seconds=3.0, transfer_pause_seconds=1.0,
-    led_seconds=1.0, new_seconds=3.0, close_seconds=3.0, crowded_seconds=5.0,
+    led_seconds=1.0, new_seconds=3.0, close_seconds=3.0, sample_seconds=1.0,
 )  # fmt: skip
 
 
@@ -38,31 +41,57 @@ def shares(cluster: SimCluster) -> dict[int, int]:
 
 
 class Writer:
-    """Counts up in some keys, and remembers what was acknowledged."""
+    """Increments counters, so that a lost or repeated write shows in their totals."""
 
-    def __init__(self, clerk: Clerk) -> None:
-        self._clerk = clerk
-        self.acked: dict[str, int] = {}
+    def __init__(
+        self, clerk: Clerk, keys: Sequence[str] = tuple(f"k{at}" for at in range(40))
+    ) -> None:
+        self._clerk, self._keys = clerk, keys
+        self._acknowledged, self._unknown = Counter[str](), Counter[str]()
+        self._is_stopped = False
         self._task = asyncio.ensure_future(self._write())
 
     async def _write(self) -> None:
-        number = 0
-        while True:
-            number += 1
+        for key in cycle(self._keys):
             await asyncio.sleep(0.02)
-            key = f"k{number % 40}"
+            if self._is_stopped:
+                return
             try:
-                await self._clerk.put(key, str(number).encode())
+                await self._clerk.add(key)
+                self._acknowledged[key] += 1
             except ShardKVError:
-                continue  # it may have been done: a later one tells
-            self.acked[key] = number
+                self._unknown[key] += 1
 
-    async def judge(self) -> None:
-        self._task.cancel()
-        await asyncio.gather(self._task, return_exceptions=True)
-        for key, number in self.acked.items():
-            found = await self._clerk.get(key)
-            assert found is not None and int(found) >= number, f"{key} has lost {number}"
+    async def check(self) -> None:
+        self._is_stopped = True
+        await self._task
+        assert self._acknowledged
+        for key, count in self._acknowledged.items():
+            assert count <= int(await self._clerk.get(key)) <= count + self._unknown[key], key
+
+
+async def strike(cluster: SimCluster, rng: Random, times: int, pause: float) -> None:
+    """Restart or isolate nodes, often the controller's leader, after random pauses."""
+    for _ in range(times):
+        await asyncio.sleep(pause * rng.random())
+        await until(lambda: cluster.leader(CONTROLLER), 10, "the controller has a leader")
+        node = rng.choice([controller(cluster), *cluster.nodes.values()])
+        if rng.random() < 0.5:
+            node.kill()
+            await asyncio.sleep(rng.random())
+            await node.start()
+        else:
+            others = [one.address for one in cluster.nodes.values() if one is not node]
+            cluster.network.isolate(node.address, others)
+            await asyncio.sleep(2 * rng.random())
+            cluster.network.heal()
+
+
+def shard_peak(cluster: SimCluster) -> float:
+    """Return the healer's peak of the shards, or infinity while it has work to do."""
+    node = cluster.leader(CONTROLLER)
+    report = node.healer.balance() if node is not None and node.healer is not None else None
+    return report.peaks[0].ratio / 1000 if report and report.peaks and not report.notes else inf
 
 
 async def begun(
@@ -94,19 +123,7 @@ def test_new_nodes_serve_their_share_whoever_dies_meanwhile(seed: int) -> None:
         cluster, clerk, writer = await begun(seed)
         rng = Random(seed)
         await asyncio.sleep(POLICY.new_seconds)
-        for _ in range(4):  # while the group is born, grows, joins, or takes its shards
-            await asyncio.sleep(rng.choice([0.01, 0.1, 0.3, 1.0]) * rng.random())
-            node = rng.choice([controller(cluster), *cluster.nodes.values()])
-            if rng.random() < 0.5:
-                node.kill()
-                await asyncio.sleep(rng.random())
-                await node.start()
-            else:
-                others = [one.address for one in cluster.nodes.values() if one is not node]
-                cluster.network.isolate(node.address, others)
-                await asyncio.sleep(2 * rng.random())
-                cluster.network.heal()
-            await until(lambda: cluster.leader(CONTROLLER), 10, "the controller is led")
+        await strike(cluster, rng, 4, rng.choice([0.05, 0.3, 1.0]))
 
         await until(lambda: shares(cluster) == {1: 6, 2: 6}, 60, "each group has half")
         cluster.placement[SECOND] = list(NEW)
@@ -117,7 +134,7 @@ def test_new_nodes_serve_their_share_whoever_dies_meanwhile(seed: int) -> None:
         assert leader is not None and leader.host is not None
         voters = leader.host.replicas[SECOND].core.membership.voters
         assert sorted(str(member.node) for member in voters) == list(NEW)
-        await writer.judge()
+        await writer.check()
         cluster.observer.finish()
         await clerk.close()
 
@@ -125,36 +142,97 @@ def test_new_nodes_serve_their_share_whoever_dies_meanwhile(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", some(range(6), quick=0))
-def test_a_spare_relieves_full_nodes_whoever_dies_meanwhile(seed: int) -> None:
-    """The disks of the others are at 70 %. There are twenty shards, and four groups have them."""
-
+def test_a_fourth_and_a_fifth_node_take_their_share_despite_faults(seed: int) -> None:
     async def main() -> None:
-        cluster, clerk, writer = await begun(f"spare/{seed}", nodes=4, groups=4, shards=20)
+        cluster, clerk, writer = await begun(f"five/{seed}", nodes=4, groups=5, shards=20)
         rng = Random(seed)
-        await lasting(10.0, lambda: len(shares(cluster)) <= 1, "it is a spare")
-        for name in OLD:
-            cluster.nodes[name].space = DiskUsage(30, 100)
-        await asyncio.sleep(POLICY.crowded_seconds)
-        for _ in range(3):  # while the groups are born, grow, join, or take their shards
-            await asyncio.sleep(rng.random())
-            node = rng.choice([controller(cluster), *cluster.nodes.values()])
-            node.kill()
-            await asyncio.sleep(rng.random())
-            await node.start()
-            await until(lambda: cluster.leader(CONTROLLER), 10, "the controller is led")
+        for nodes in (4, 5):
+            if nodes == 5:
+                await cluster.add_node()
+            await asyncio.sleep(POLICY.new_seconds)
+            await strike(cluster, rng, 3, 1.5)
 
-        await until(lambda: sorted(shares(cluster).values()) == [5] * 4, 90, "four groups")
-        for gid in map(GroupId, shares(cluster)):
-            cluster.placement[gid] = voters(cluster, gid)
-        await until(lambda: cluster.quiet(2), 60, "and each serves its shards")
-        await lasting(20.0, lambda: len(shares(cluster)) == 4, "that was all")
-        held = Counter(name for gid in shares(cluster) for name in voters(cluster, GroupId(gid)))
-        assert held == dict.fromkeys((*OLD, "n4"), 3)
-        await writer.judge()
+            await until(
+                lambda n=nodes: len(shares(cluster)) == n and shard_peak(cluster) == 1,
+                120,
+                "every node has its share",
+            )
+            assert all(len(voters(cluster, GroupId(gid))) == 3 for gid in shares(cluster))
+
+        await lasting(10.0, lambda: shard_peak(cluster) == 1, "nothing moves any more")
+        await writer.check()
         cluster.observer.finish()
         await clerk.close()
 
-    run(main(), seed=f"growth/spare/{seed}")
+    run(main(), seed=f"growth/five/{seed}")
+
+
+def test_the_loss_of_a_node_creates_no_group_and_its_successor_takes_its_share() -> None:
+    async def main() -> None:
+        cluster, clerk, writer = await begun("successor")
+        await until(lambda: shard_peak(cluster) == 1, 30, "there are two groups")
+
+        cluster.nodes["n6"].kill()
+        await until(lambda: "n6" not in voters(cluster, SECOND), 90, "its replica is replaced")
+        await lasting(10.0, lambda: len(shares(cluster)) == 2, "no group is created")
+        await cluster.add_node()
+
+        await until(lambda: shard_peak(cluster) == 1, 30, "the successor has its share")
+        assert len(shares(cluster)) == 2
+        await writer.check()
+        cluster.observer.finish()
+        await clerk.close()
+
+    run(main(), seed="growth/successor")
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+def test_a_hundred_nodes_all_get_their_share() -> None:
+    async def main() -> None:
+        cluster, clerk, writer = await begun("hundred", nodes=100, groups=64, shards=64)
+
+        await until(lambda: shard_peak(cluster) <= 1.10, 120, "every node has its share")
+
+        assert all(node.host.replicas for node in cluster.nodes.values())
+        await writer.check()
+        await clerk.close()
+
+    run(main(), seed="growth/hundred")
+
+
+@pytest.mark.parametrize("kind", ["load", "data"])
+@pytest.mark.parametrize("seed", some(range(3), quick=0))
+def test_tenants_in_one_group_are_spread_despite_faults_and_then_stay(
+    kind: str, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shard_samples, *(("RATE_MIN", 10) if kind == "load" else ("BYTES_MIN", 1)))
+
+    async def main() -> None:
+        cluster, clerk, background = await begun(f"tenants/{seed}")
+        await asyncio.sleep(1)
+        await background.check()
+        await until(lambda: shard_peak(cluster) == 1, 30, "there are two groups")
+        names = [f"{{tenant{at}}}" for at in range(100)]
+        by_shard = dict(zip(await clerk.shards_of(names), names, strict=True))
+        config = controller(cluster).assembly.feed.view.config
+        tenants = {shard: by_shard[shard] for shard in config.shards_of(FIRST)[:4]}
+        await clerk.put_many({f"{name}/data": "x" * 20_000 for name in tenants.values()})
+        writer = Writer(clerk, list(tenants.values()))
+
+        await strike(cluster, Random(seed), 3, 8.0)
+
+        await until(lambda: shares(cluster) == {1: 4, 2: 8}, 90, "two tenants have moved")
+        await lasting(30.0, lambda: shares(cluster) in ({1: 4, 2: 8}, {}), "nothing moves any more")
+        assert (
+            len(tenants.keys() & {*controller(cluster).assembly.feed.view.config.shards_of(FIRST)})
+            == 2
+        )
+        await writer.check()
+        cluster.observer.finish()
+        await clerk.close()
+
+    run(main(), seed=f"growth/tenants/{seed}")
 
 
 @pytest.mark.parametrize("seed", some(range(6)))
@@ -191,7 +269,7 @@ def test_copies_move_to_other_zones_whoever_dies_meanwhile(seed: int) -> None:
         )
         ids = given(cluster)
         await lasting(30.0, lambda: given(cluster) == ids, "and nothing moves any more")
-        await writer.judge()
+        await writer.check()
         cluster.observer.finish()
         await clerk.close()
         await admin.close()

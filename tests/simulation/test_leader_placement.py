@@ -11,7 +11,7 @@ from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardkv.client.clerk import Clerk
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.protocol.admin import GroupWork, Work
 from simulator.cluster import SimCluster, SimNode
 from tests.support.seeds import some

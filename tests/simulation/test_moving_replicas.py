@@ -22,7 +22,7 @@ from shardkv.admin.operator import MembersRefused, Operator
 from shardkv.admin.relocation import Relocation
 from shardkv.admin.replica_moves import MemberChange
 from shardkv.errors import ShardKVError
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.protocol.admin import CHANGE_MEMBERS, ChangeMembers, encode
 from simulator.cluster import SimCluster
 from simulator.history import History, Kind

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing.cluster_view import HealPolicy
 from simulator.scenario import Played, ScenarioConfig, play
 from tests.support.seeds import some
 

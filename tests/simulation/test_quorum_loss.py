@@ -18,7 +18,7 @@ from raft.ports import Reader
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber
 from shardkv.errors import Unavailable
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.migration import abandoned, driver
 from shardkv.protocol.commands import Abandoned
 from shardkv.recovery.abandon_group import AbandonProcedure

@@ -9,7 +9,7 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.admin.relocation import Relocation
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing.cluster_view import HealPolicy
 from simulator.cluster import SimCluster
 from tests.simulation.test_growth import FIRST, OLD, POLICY, SECOND
 from tests.support.healing_cluster import all_known, until, voters

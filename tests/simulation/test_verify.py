@@ -15,7 +15,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Unavailable
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.node.assembly import GroupServices
 from shardkv.protocol.verify import METHODS
 from shardkv.statemachine.rows import DATA, encode_row, prefix_of

@@ -16,7 +16,7 @@ from raft.ports import StateMachine
 from raft.types import GroupId, GroupUuid
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.recovery.abandon_group import AbandonProcedure
 from shardkv.recovery.lost_shards import ShardOutcomes
 from shardkv.recovery.recover_group import Recoverer

@@ -186,7 +186,8 @@ def _change(change: commands.Change, before: UserTable) -> str:
             return ""  # a consequence of `backup.done`
         case commands.Adopt(view):
             return (
-                f"adopt configuration {view.config.number}, or set replication factors or auto-grow"
+                f"publish or adopt configuration {view.config.number}, or set replication factors "
+                "or auto-grow"
             )
         case commands.Recover(gid, _, _, member):
             return f"recover group {gid} on {member.node}"

@@ -14,7 +14,7 @@ from shardctrler.types import Directory, NodeAddresses, View, first_config
 from shardkv.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.cli.status import merged
 from shardkv.diagnosis.events import EventLog, LocalGroupView, local_events
-from shardkv.healing.planner import NodeView
+from shardkv.healing.cluster_view import NodeView
 from shardkv.node.event_log import EventRecorder, RecorderContext
 from shardkv.node.peer_directories import NODES_FILE, PeerDirectories
 from shardkv.protocol.data_directories import NodeLocation

@@ -24,10 +24,12 @@ from shardctrler.types import (
     first_config,
 )
 from shardkv.errors import Unavailable
+from shardkv.healing.cluster_view import GroupView, HealPolicy
 from shardkv.healing.healer import STEP_SECONDS_MAX, Healer
 from shardkv.healing.heartbeats import LocalNodeState
 from shardkv.healing.observations import AVOID_SECONDS, REST_SECONDS, StartedChange
-from shardkv.healing.planner import AbortChange, GroupView, HealingStep, HealPolicy, Plan
+from shardkv.healing.planner import Plan
+from shardkv.healing.step_types import AbortChange, HealingStep
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
     BEAT,

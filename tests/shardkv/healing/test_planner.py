@@ -7,22 +7,25 @@ from typing import Any
 
 import pytest
 
-from shardkv.healing.planner import (
-    AbortChange,
-    AddVoters,
+from shardkv.healing.cluster_view import (
     ClusterView,
-    GatherLeaders,
     GroupView,
-    HealingStep,
     HealPolicy,
     Health,
-    LeaderTransfer,
     NodeView,
+    health,
+)
+from shardkv.healing.context import PlanningContext
+from shardkv.healing.leadership import placement_transfers
+from shardkv.healing.planner import plan
+from shardkv.healing.step_types import (
+    AbortChange,
+    AddVoters,
+    GatherLeaders,
+    HealingStep,
+    LeaderTransfer,
     ReplaceReplica,
     describe,
-    health,
-    misplaced,
-    plan,
 )
 from tests.support.planner_views import (
     GONE,
@@ -732,7 +735,7 @@ def test_leaderships_come_to_rest_whatever_the_load(seed: int) -> None:
         been.add(state)
         world.obey(step)
 
-    assert not misplaced(world.view, POLICY)
+    assert not placement_transfers(PlanningContext(world.view, POLICY), ready=False)
     assert len(been) <= 3 * len(world.groups), "and it gets there soon"
     crews: dict[frozenset[str], set[str]] = {}
     for one in world.groups:

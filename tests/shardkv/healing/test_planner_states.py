@@ -3,19 +3,17 @@
 import pytest
 
 from shardctrler.node_states import NodeState
-from shardkv.healing.planner import (
+from shardkv.healing.cluster_view import ClusterView, GroupView, NodeView
+from shardkv.healing.planner import plan
+from shardkv.healing.state_updates import state_updates
+from shardkv.healing.step_types import (
     AbortChange,
     AddVoters,
-    ClusterView,
-    GroupView,
     HealingStep,
     LeaderTransfer,
     MoveReplica,
-    NodeView,
     ReplaceReplica,
-    plan,
 )
-from shardkv.healing.state_updates import state_updates
 from tests.support.planner_views import (
     GONE,
     LEARNS,

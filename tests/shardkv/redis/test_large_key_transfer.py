@@ -17,7 +17,7 @@ from shardkv.cli.failures import Failure
 from shardkv.cli.import_command import put_rows
 from shardkv.client.export_filter import ExportFilter
 from shardkv.client.row_import import RowImporter
-from shardkv.healing.planner import HealPolicy
+from shardkv.healing.cluster_view import HealPolicy
 from shardkv.interchange.redis_segments import CollectionSurvey
 from shardkv.interchange.rows import MalformedFile
 from shardkv.protocol.lists import Listed

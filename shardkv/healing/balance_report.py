@@ -1,0 +1,36 @@
+"""The report on how even a cluster is, for `ctl plan`, `status`, the metrics and the web UI."""
+
+from shardkv.healing import growth
+from shardkv.healing.cluster_view import ClusterView, HealPolicy
+from shardkv.healing.context import PlanningContext
+from shardkv.healing.shard_placement import mean_of, node_totals, peak_of
+from shardkv.healing.step_types import describe
+from shardkv.protocol.admin import BalanceReport, Peak
+
+
+def balance_report(view: ClusterView, policy: HealPolicy) -> BalanceReport:
+    """Return the peaks, and what rebalancing is doing or why it does nothing."""
+    context, groups = PlanningContext(view, policy), growth.serving_groups(view)
+    peaks = []
+    if groups and all(group.nodes for group in groups):
+        kinds = {"shards": (1.0,) * len(view.owners)}
+        kinds |= {kind: mean_of(samples) for kind, samples in view.measurements.by_kind().items()}
+        for kind, weights in kinds.items():
+            totals = dict.fromkeys(context.active, 0.0) | node_totals(view.owners, groups, weights)
+            ratio, node = peak_of(totals)
+            peaks.append(Peak(kind, node, round(1000 * ratio)))
+    is_enabled = policy.heal and view.growth is not None
+    return BalanceReport(1, int(is_enabled), tuple(peaks), tuple(_notes(context)))
+
+
+def _notes(context: PlanningContext) -> list[str]:
+    if not context.policy.heal:
+        return ["rebalancing is disabled (heal: false)"]
+    if context.view.growth is None:
+        return ["rebalancing is disabled; run `shardkv ctl growth auto` to enable it"]
+    if any(group.moving for group in context.view.groups):
+        return ["shards are migrating"]
+    if not context.is_calm():
+        return ["rebalancing waits until every replica is running and no membership is changing"]
+    step = growth.next_growth_step(context)
+    return [*context.why, *([] if step is None else [f"next step: {describe(step)}"])]

@@ -1,0 +1,95 @@
+"""The planner's rule that spreads each group over failure domains.
+
+A group's replicas are spread as widely as the nodes allow (`shardkv/admin/replica_placement.py`),
+and every step that creates a replica chooses its node accordingly. A live replica is moved for this
+reason only if automatic scale-out is enabled, all of the group's nodes are alive and none lags, and
+only one at a time in the whole cluster. The new replica catches up before the joint consensus step
+removes the old one. Each move improves the spread of one group and worsens no other, so the moves
+terminate. A node is given more replicas than others only if the group could not otherwise survive
+the loss of one failure domain. A replica is not moved back to a node that it just left.
+"""
+
+from collections.abc import Mapping
+
+from shardkv.admin.replica_placement import (
+    Place,
+    added_closeness,
+    closeness,
+    common_depth,
+)
+from shardkv.healing.cluster_view import FULL_DISK
+from shardkv.healing.context import PlanningContext
+from shardkv.healing.step_types import MoveReplica
+from shardkv.util.text import name_of, named
+
+
+def next_spreading_step(context: PlanningContext) -> MoveReplica | None:
+    own = spreading_move(context)
+    step = own or spreading_move(context, avoid_vacated=False)
+    if step is None:
+        return None
+    if context.view.growth is None or own is None:
+        context.why.append(
+            f"{name_of(step.gid)}'s replica on {step.away} shares a failure domain with "
+            f"another: {step.reason}; run `shardkv ctl replace {step.gid}:{step.away} "
+            f"{step.to}`"
+        )
+        return None
+    return context.after_delay(step, context.policy.close_seconds - context.view.close_seconds)
+
+
+def spreading_move(context: PlanningContext, *, avoid_vacated: bool = True) -> MoveReplica | None:
+    """Return the first move that spreads a group's replicas more widely.
+
+    Args:
+        avoid_vacated: Exclude the nodes that a replica of the group was recently moved off.
+    """
+    if any(group.changing or group.moving or group.in_backoff for group in context.view.groups):
+        return None
+    places = {node: context.place(node) for node in context.live_nodes}
+    if len(dict.fromkeys(places.values())) <= 1:
+        return None  # There is only one machine, or no node reports a place.
+    if silent := context.without_location():
+        if avoid_vacated:
+            context.why.append(
+                f"{named(silent, 'has', 'have')} no `location`, so replicas are not spread "
+                "across failure domains"
+            )
+        return None
+    for group in context.led_groups():
+        there = {member.node: context.place(member.node) for member in group.voters}
+        now = closeness(there.values())
+        if not all(there.values()):
+            continue  # A node runs an older version that does not even report its machine.
+        best = closeness(context.best_spread(len(there)))
+        if now <= best or group.learners or not context.is_caught_up(group):
+            continue
+        is_at_risk = context.avoidable_risk(list(there)) is not None
+        # Try the leader last, because it would need a leadership transfer first.
+        for member in sorted(group.voters, key=lambda member: member.node == group.leader):
+            rest = [place for node, place in there.items() if node != member.node]
+            before = added_closeness(there[member.node], rest)
+            for to in context.targets(group, member.node):
+                if not context.is_active(to) or (avoid_vacated and to in group.left):
+                    continue
+                takes_it = context.held[to] <= context.held[member.node] or (
+                    is_at_risk and context.nodes[to].filled < FULL_DISK
+                )
+                if takes_it and places[to] and added_closeness(places[to], rest) < before:
+                    why = _shared_domain(context, member.node, to, there)
+                    return MoveReplica(
+                        group.gid, group.leader, member.node, member.replica, to, why
+                    )
+    return None
+
+
+def _shared_domain(context: PlanningContext, node: str, to: str, there: Mapping[str, Place]) -> str:
+    """Describe the failure domain that a replica shares now and would not share on `to`."""
+    here = there[node]
+    others = {name: place for name, place in there.items() if name != node}
+    other = max(others, key=lambda name: common_depth(here, others[name]))
+    left = max(common_depth(context.place(to), place) for place in others.values())
+    common = here[: min(common_depth(here, others[other]), left + 1)]
+    if common[-1] == context.nodes[node].machine:
+        return f"{other} is on the same machine"
+    return f"{other} is also in {'/'.join(common)}"

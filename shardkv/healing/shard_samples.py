@@ -1,0 +1,140 @@
+"""The recent load and size of each shard, from which `shard_placement.py` plans.
+
+Moving shards costs disk and network time, and helps only if the skew lasts. Three rules keep a
+changing load from causing endless moves:
+
+- A plan needs `SAMPLES` consecutive samples of the same assignment.
+- A shard that has moved, also by an operator's command, is pinned for a while.
+- Each plan doubles the sampling interval, and a long time without a plan halves it again.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping, Sequence
+from math import inf
+from typing import Final, TypeVar
+
+from labrpc.transport import Transport
+from shardkv.admin.bootstrap import GroupSpec
+from shardkv.diagnosis.ask_nodes import ask
+from shardkv.healing.cluster_view import HealPolicy
+from shardkv.healing.shard_placement import (
+    UNEVEN,
+    Measurements,
+    Weights,
+    node_totals,
+    peak_of,
+)
+from shardkv.protocol.admin import STORAGE, NodeStorage, Nothing
+from shardkv.protocol.usage import HOT, RATE_SCALE, SIZES, HotReply, HotRequest, SizesReply
+
+SAMPLES: Final = 12
+BACKOFF_MAX: Final = 32
+"""The largest factor by which plans lengthen the sampling interval."""
+QUIET_INTERVALS: Final = 360
+"""The interval is halved after this many intervals without a plan."""
+RATE_MIN: Final = 300.0
+"""The operations per second on the busiest node below which the load is not worth balancing."""
+BYTES_MIN: Final = 1024**3
+"""The bytes on the fullest node below which the data is not worth balancing."""
+CALL_SECONDS: Final = 0.8
+
+Reply = TypeVar("Reply", HotReply, NodeStorage, SizesReply)
+
+
+class ShardSamples:
+    """The samples of one leadership of the controller group. It performs no I/O."""
+
+    def __init__(self, policy: HealPolicy) -> None:
+        self._policy = policy
+        self._backoff = 1
+        self._sampled_at = self._planned_at = -inf
+        self._owners: Sequence[int] = ()
+        self._moved_at: dict[int, float] = {}
+        self._load: deque[Weights] = deque(maxlen=SAMPLES)
+        self._size: Weights | None = None
+
+    @property
+    def _interval(self) -> float:
+        return self._policy.sample_seconds * self._backoff
+
+    def observe(self, owners: Sequence[int], now: float) -> Measurements:
+        """Note the current assignment, and return the measurements that apply to it."""
+        if owners != self._owners:
+            pairs = enumerate(zip(self._owners, owners, strict=False))
+            self._moved_at |= {shard: now for shard, (old, new) in pairs if old != new}
+        if owners != self._owners or now - self._sampled_at > 3 * self._interval:
+            self.add(None, None, -inf)
+        self._owners = owners
+        if self._backoff > 1 and now - self._planned_at > QUIET_INTERVALS * self._interval:
+            self._backoff, self._planned_at = self._backoff // 2, now
+        since = now - self._policy.by_hand_seconds
+        missing = SAMPLES - len(self._load) if self._load else 0
+        return Measurements(
+            tuple(self._load),
+            () if self._size is None else (self._size,),
+            frozenset([shard for shard, at in self._moved_at.items() if at > since]),
+            max(self._sampled_at + missing * self._interval - now, 1.0) if missing else 0.0,
+        )
+
+    def is_due(self, now: float) -> bool:
+        return now - self._sampled_at >= self._interval
+
+    def add(self, load: Weights | None, size: Weights | None, now: float) -> None:
+        """Record a sample. None means that a kind is unknown or too small to matter."""
+        self._sampled_at, self._size = now, size
+        if load is None:
+            self._load.clear()
+        else:
+            self._load.append(load)
+
+    def planned(self, now: float) -> None:
+        """Record that shards were moved because of these samples."""
+        self._backoff, self._planned_at = min(2 * self._backoff, BACKOFF_MAX), now
+
+
+async def measure_shards(
+    transport: Transport,
+    clients: Mapping[str, str],
+    owners: Sequence[int],
+    groups: Sequence[GroupSpec],
+) -> tuple[Weights | None, Weights | None]:
+    """Ask the groups' nodes for the load and the size of each shard. See `ShardSamples.add`.
+
+    Args:
+        clients: The client address of each of those nodes.
+    """
+
+    async def ask_all(
+        method: str, kind: type[Reply], request: tuple[object, ...]
+    ) -> dict[str, Reply]:
+        """Return every node's reply, or none if a node is unresponsive or lacks the method."""
+        replies = await asyncio.gather(
+            *[
+                ask(transport, client, method, kind, request, seconds=CALL_SECONDS)
+                for client in clients.values()
+            ]
+        )
+        found = {n: reply for n, reply in zip(clients, replies, strict=True) if reply is not None}
+        return found if len(found) == len(clients) else {}
+
+    traffic, storage = await asyncio.gather(
+        ask_all(HOT, HotReply, HotRequest(b"", 0)), ask_all(STORAGE, NodeStorage, Nothing())
+    )
+    if not traffic:
+        return None, None  # A plan for size must know the load, so that it does not worsen that.
+    rates = [0.0] * len(owners)
+    for reply in traffic.values():
+        for shard, reads, writes in reply.shards:
+            rates[shard] += (reads + writes) / RATE_SCALE
+    load = tuple(rates) if max(node_totals(owners, groups, rates).values()) >= RATE_MIN else None
+    # Asking for sizes makes the leaders scan their shards, so ask only if the disks show a need.
+    stored = {node: float(reply.data_bytes) for node, reply in storage.items()}
+    if max(stored.values(), default=0) < BYTES_MIN or peak_of(stored)[0] < UNEVEN:
+        return load, None
+    replies = await ask_all(SIZES, SizesReply, Nothing())
+    sizes = {size.shard: size for reply in replies.values() for size in reply.shards}
+    if len(sizes) < len(owners):
+        return load, None  # The scans have not finished.
+    chunks = sum(size.file_size for size in sizes.values()) / len(owners)  # They are spread evenly.
+    return load, tuple([sizes[shard].size + chunks for shard in range(len(owners))])
