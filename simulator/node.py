@@ -256,11 +256,12 @@ class SimNode:
             ),
             touched,
         )
+        self._data_disk = self.drive.disk(DATA)
         self.host = WatchedHost(
             node=self.name,
             address=self.address,
             log_store=self._log_store,
-            data_disk=self.drive.disk(DATA),
+            data_disk=self._data_disk,
             sender=sender,
             codec=codec,
             config=cluster.raft,
@@ -339,7 +340,7 @@ class SimNode:
         self.transport.serve(STORAGE, rpc_handler(Nothing, self._storage))
 
     async def _storage(self, _: Nothing) -> NodeStorage:
-        rows = self.drive.disk(DATA).range(b"", b"\xff" * 9)
+        rows = self._data_disk.range(b"", b"\xff" * 9)
         return NodeStorage(0, 0, sum(len(key) + len(value) for key, value in rows), 0)
 
     def _is_new(self, host: Host) -> bool:

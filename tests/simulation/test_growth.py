@@ -242,7 +242,7 @@ def test_copies_move_to_other_zones_whoever_dies_meanwhile(seed: int) -> None:
     async def main() -> None:
         placement = {gid: list(OLD) for gid in (CONTROLLER, FIRST)}
         cluster = SimCluster(
-            Chance(f"places/{seed}"), nodes=6, groups=1, placement=placement, heal=POLICY
+            Chance(f"places/{seed}"), nodes=6, groups=2, placement=placement, heal=POLICY
         )
         for name, zone in zip((*OLD, *NEW), "aabbcc", strict=True):
             cluster.nodes[name].location = f"eu/{zone}"
@@ -267,6 +267,7 @@ def test_copies_move_to_other_zones_whoever_dies_meanwhile(seed: int) -> None:
         await until(
             lambda: all(zones(gid) == ["eu/a", "eu/b", "eu/c"] for gid in placement), 90, "apart"
         )
+        await until(lambda: shard_peak(cluster) == 1, 60, "every node has its share")
         ids = given(cluster)
         await lasting(30.0, lambda: given(cluster) == ids, "and nothing moves any more")
         await writer.check()
