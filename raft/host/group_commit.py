@@ -35,7 +35,7 @@ PENALTY_MAX: Final = 512
 
 
 class GroupCommit:
-    """The policy's state for one leader. Times are event loop times, in seconds.
+    """The policy's state for one node (see `batcher.py`). Times are event loop times, in seconds.
 
     Attributes:
         expected: The number of queued requests that ends the wait while no entry is in flight.

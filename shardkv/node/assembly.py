@@ -19,6 +19,7 @@ from raft.core.membership import members
 from raft.disk.records import FLAG_LEVEL_5
 from raft.errors import ReplicaStopped
 from raft.host.background import start_background_task
+from raft.host.batcher import Batcher
 from raft.host.host import Host
 from raft.host.rsm import ReplicatedStateMachine
 from raft.ports import Disk
@@ -144,6 +145,7 @@ class GroupServices:
         self.reads = ReadService(transport, self.service, lambda: self.feed.view, self.page)
         self.change_feed = ChangeFeedService(transport, self.service)
         self.queues = QueueService(transport, self.change_feed)
+        self._batcher = Batcher()
         self.shard_sizes = ShardSizes(self.service)
         self.usage = UsageService(transport, self.service, self.shard_sizes)
         owners = SessionOwners(transport, self.service.groups, lambda: self.feed.view)
@@ -215,7 +217,7 @@ class GroupServices:
         machine.be(next(record.uuid for record in self.host.records() if record.gid == gid))
         services, host = self._services, self.host
         tracer = None if services.tracing is None else services.tracing.group(gid)
-        rsm = GroupStateMachine(machine, services, tracer)
+        rsm = GroupStateMachine(machine, services, tracer, self._batcher)
         replica = await host.start_replica(gid, rsm, tracer)
         if self._closed:
             return  # the node has stopped, so nothing would close services started now

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 
+from raft.host.batcher import Batcher
 from raft.host.rsm import ReplicatedStateMachine
 from raft.host.tracing import EntryTracer
 from raft.ports import Reader, Rows
@@ -18,7 +19,7 @@ class GroupStateMachine(ReplicatedStateMachine):
 
     Args:
         services: The node's services. If None, the defaults are used.
-        tracer: See `ReplicatedStateMachine`.
+        tracer, batcher: See `ReplicatedStateMachine`.
     """
 
     def __init__(
@@ -26,10 +27,13 @@ class GroupStateMachine(ReplicatedStateMachine):
         machine: StoreMachine,
         services: NodeServices | None = None,
         tracer: EntryTracer | None = None,
+        batcher: Batcher | None = None,
     ) -> None:
         services = services or NodeServices()
         give_way = services.give_way
-        super().__init__(machine, late_seconds=LATE_SECONDS, give_way=give_way, tracer=tracer)
+        super().__init__(
+            machine, late_seconds=LATE_SECONDS, give_way=give_way, tracer=tracer, batcher=batcher
+        )
         self._store = machine
         self._level = machine.level  # as last reported to listeners
         self._is_configured = False  # as last reported to listeners

@@ -7,6 +7,7 @@ from statistics import mean
 import pytest
 
 from labrpc.sim.loop import run
+from raft.host.batcher import Batcher
 from raft.host.group_commit import HOLD_SECONDS
 from raft.host.rsm import ReplicatedStateMachine
 from tests.raft.test_rsm import FakeReplica
@@ -25,26 +26,40 @@ class Committing(FakeReplica):
 
     seconds = ROUND
 
+    def __init__(self, *args):
+        super().__init__(*args)
+        self.times = []
+
     def propose(self, data):
         placed = super().propose(data)
+        self.times.append(asyncio.get_running_loop().time())
         asyncio.get_running_loop().call_later(
             self.seconds, self.rsm.apply, self.log[-1:], self.rows
         )
         return placed
 
 
-def latencies(load, round_seconds=ROUND, seconds=4):
+def sharing(groups, round_seconds=ROUND):
+    """Return the replicas of groups that share a batcher."""
+    batcher = Batcher()
+    rsms = [ReplicatedStateMachine(Echo(), batcher=batcher) for _ in range(groups)]
+    replicas = [Committing(rsm, MemoryRows()) for rsm in rsms]
+    for replica in replicas:
+        replica.seconds = round_seconds
+    return replicas
+
+
+def latencies(load, round_seconds=ROUND, seconds=4, groups=1):
     """Run `load(write)` for `seconds`, and return the latency of each write in rounds."""
     found = []
 
     async def main():
         loop = asyncio.get_running_loop()
-        rsm = ReplicatedStateMachine(Echo())
-        Committing(rsm, MemoryRows()).seconds = round_seconds
+        rsms, rng = [replica.rsm for replica in sharing(groups, round_seconds)], Random(1)
 
         async def write():
             begun = loop.time()
-            await rsm.submit(b"x")
+            await rng.choice(rsms).submit(b"x")
             found.append((loop.time() - begun) / round_seconds)
 
         await load(write, loop.time() + seconds)
@@ -105,3 +120,43 @@ def test_the_added_latency_is_bounded(round_seconds, holds):
     longest = max(latencies(clients(8, 0.01), round_seconds)) * round_seconds
 
     assert longest <= round_seconds + holds * HOLD_SECONDS + 1e-6
+
+
+def test_groups_on_one_node_share_their_rounds():
+    async def rounds(groups):
+        replicas, rng = sharing(groups), Random(1)
+        await clients(32, ROUND)(lambda: rng.choice(replicas).rsm.submit(b"x"), 0.5)
+        return len({time for replica in replicas for time in replica.times})
+
+    assert run(rounds(3)) <= 1.1 * run(rounds(1))
+
+
+def test_a_lone_transaction_across_groups_waits_for_one_round_per_phase():
+    async def main():
+        first, second = [replica.rsm for replica in sharing(2)]
+        for _ in range(20):
+            prepared = first.submit(b"prepare")
+            await asyncio.sleep(ROUND / 10)
+            await asyncio.gather(prepared, second.submit(b"prepare"))
+            await first.submit(b"commit")
+        return asyncio.get_running_loop().time()
+
+    assert run(main()) == pytest.approx(20 * 2.1 * ROUND)
+
+
+@pytest.mark.parametrize("slow_seconds", [0.05, 1000])
+def test_a_slow_group_does_not_delay_the_others(slow_seconds):
+    async def main():
+        loop, (quick, slow), found = asyncio.get_running_loop(), sharing(2), []
+        slow.seconds = slow_seconds
+
+        async def write():
+            begun = loop.time()
+            slow.rsm.submit(b"x").cancel()
+            await quick.rsm.submit(b"x")
+            found.append((loop.time() - begun) / ROUND)
+
+        await clients(8, ROUND / 5)(write, 0.5)
+        return mean(found)
+
+    assert run(main()) < 2

@@ -47,7 +47,7 @@ def test_commands_of_a_leadership_that_no_turn_saw_are_answered(entries: int) ->
             receive(frame)
             if was is not Role.LEADER and core.role is Role.LEADER:
                 futures = [follower.rsm.submit(bytes(40_000)) for _ in range(entries)]
-                follower.rsm._flush()
+                follower.rsm._batcher.release()
         assert futures and core.role is Role.FOLLOWER
         process.frame_handler = receive
 

@@ -1,0 +1,111 @@
+"""Applies the group commit policy (`group_commit.py`) to all groups that a node leads.
+
+Entries that are proposed in the same event loop iteration share one fsync on every node and one
+frame per peer. If each group ran the policy on its own, their rounds would drift apart, and clients
+that spread their writes over three groups would pay for three rounds. The groups therefore hold
+their commands together and propose them together, as one *round*.
+
+A group waits for another group's entry only while the node is *crowded*. A lone client, whose
+transaction sends requests to several groups, is not delayed. Neither are the others delayed by a
+group that is slow or has no quorum, because its entries do not count as part of a round.
+"""
+
+import asyncio
+from typing import Final, Protocol
+
+from raft.host.group_commit import GroupCommit
+from raft.host.sender import TIMER_SECONDS
+
+CROWD_MIN: Final = 6
+"""The node is crowded if a round answered and gathered this many requests in total."""
+
+
+class Group(Protocol):
+    def flush(self) -> None:
+        """Propose the queued commands."""
+        ...
+
+
+class Batcher:
+    """Decides when the groups that share it propose their queued commands."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._policy = GroupCommit()
+        self._waiting: dict[Group, None] = {}  # an ordered set of the groups with queued requests
+        self._queued = 0
+        self._round: set[Group] = set()  # the groups whose entries of this round are in flight
+        self._answered = 0
+        self._is_crowded = False
+        self._release_scheduled = False
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, group: Group, is_idle: bool) -> bool:
+        """Count a request that a group has queued, and return whether it is being held.
+
+        Args:
+            is_idle: Whether none of the group's entries is in flight.
+        """
+        self._waiting[group] = None
+        self._queued += 1
+        if self._release_scheduled:
+            return False
+        is_free = is_idle and not (self._is_crowded and self._round)
+        if is_free and self._queued >= self._policy.expected:
+            self.release_soon()
+        elif self._timer is None:
+            self._limit_hold()
+        return not self._release_scheduled
+
+    def proposed(self, group: Group, now: float, is_quick: bool) -> None:
+        """Record an entry. Other groups wait for it only if its group has been quick lately."""
+        self._policy.proposed(now)
+        if is_quick:
+            self._round.add(group)
+
+    def applied(self, group: Group, now: float, answered: int) -> None:
+        """Record that a group's last in-flight entry was applied, with so many requests."""
+        self._round.discard(group)
+        self._answered += answered
+        is_crowded = self._answered + self._queued >= CROWD_MIN
+        if self._round and (is_crowded or self._is_crowded):
+            self._is_crowded = True
+            return
+        self._is_crowded = is_crowded
+        self._policy.applied(now, self._answered if is_crowded else answered, self._queued)
+        if not self._policy.expected:
+            self.release_soon()  # before the replies, so that the followers work meanwhile
+            return
+        if self._timer is not None:
+            self._timer.cancel()  # the deadline may now be earlier
+        self._limit_hold()
+
+    def _limit_hold(self) -> None:
+        """Release the held requests if their deadline has arrived, or set a timer for it.
+
+        A release does not cancel the timer, which then finds a later deadline or no requests.
+        """
+        self._timer = None
+        if not self._waiting:
+            return
+        deadline = self._policy.deadline
+        if deadline - self._loop.time() > TIMER_SECONDS / 2:
+            self._timer = self._loop.call_at(deadline, self._limit_hold)
+        else:
+            self.release_soon()
+
+    def release_soon(self) -> None:
+        """Start a round at the end of this event loop iteration, if any request is queued."""
+        if self._waiting and not self._release_scheduled:
+            self._release_scheduled = True
+            self._loop.call_soon(self.release)
+
+    def release(self) -> None:
+        """Start a round: let every group propose what it has queued."""
+        waiting, self._waiting = self._waiting, {}
+        self._policy.closed(self._queued)
+        self._release_scheduled = False
+        self._queued = self._answered = 0
+        self._round.clear()
+        for group in waiting:
+            group.flush()
