@@ -2,6 +2,10 @@
 
 Raft, the store and all connections of a node run on one event loop, so a node can use at most one
 core. Its utilization determines whether it can lead several groups (`leader_placement.py`).
+
+A CPU quota can limit a node to less than that. Time in which the quota stops the node counts as
+busy, but not as waiting for a core: another node on the same machine has a quota of its own, so it
+could take over some of the work.
 """
 
 from collections import deque
@@ -15,6 +19,9 @@ from shardkv.protocol.admin import GroupWork, Work
 WINDOW_SECONDS: Final = 10.0
 """The maximum window over which utilization is averaged."""
 _SCHEDULED: Final = Path("/proc/thread-self/schedstat")
+_OWN_CGROUPS: Final = Path("/proc/self/cgroup")
+_CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
+_THROTTLED_UNITS: Final = {"throttled_time": 1e-9, "throttled_usec": 1e-6}  # cgroup v1 and v2
 _BOOT: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -22,7 +29,8 @@ class ThreadTimes(NamedTuple):
     """A thread's cumulative CPU time and scheduler wait time, in seconds."""
 
     computing: float
-    waiting: float = 0.0  # runnable, but waiting for a core
+    waiting: float = 0.0  # runnable, but waiting for a core or for the quota
+    throttled: float = 0.0  # the process was stopped by its CPU quota
 
 
 class _Sample(NamedTuple):
@@ -66,7 +74,9 @@ class LoadMeter:
         if seconds <= 0:
             return Work(0, 0, self._machine, ())
         waited = max(0.0, sample.spent.waiting - first.spent.waiting) / seconds
-        busy = max(0.0, sample.spent.computing - first.spent.computing) / seconds + waited
+        throttled = max(0.0, sample.spent.throttled - first.spent.throttled) / seconds
+        computed = max(0.0, sample.spent.computing - first.spent.computing) / seconds
+        busy = min(1.0, computed + max(waited, throttled))
         operations = {
             gid: max(0, count - first.operations.get(gid, 0))
             for gid, count in sample.operations.items()
@@ -74,7 +84,7 @@ class LoadMeter:
         total = sum(operations.values())
         return Work(
             _thousandths(busy),
-            _thousandths(waited),
+            _thousandths(max(0.0, waited - throttled)),
             self._machine,
             tuple(
                 GroupWork(gid, _thousandths(busy * count / total))
@@ -94,7 +104,34 @@ def current_thread_times() -> ThreadTimes:
         computing, waiting, _ = _SCHEDULED.read_text().split()
     except (OSError, ValueError):  # not Linux, or a kernel without scheduler statistics
         return ThreadTimes(thread_time())
-    return ThreadTimes(int(computing) / 1e9, int(waiting) / 1e9)
+    return ThreadTimes(int(computing) / 1e9, int(waiting) / 1e9, throttled_seconds())
+
+
+def throttled_seconds(groups: Path = _OWN_CGROUPS, root: Path = _CGROUP_ROOT) -> float:
+    """Return for how long this process's cgroup has been throttled, or 0 if that is unknown.
+
+    Args:
+        groups: The file that lists the process's cgroups.
+        root: The directory under which cgroups are mounted.
+    """
+    for _, controllers, path in (line.split(":", 2) for line in _lines_of(groups)):
+        if controllers and "cpu" not in controllers.split(","):
+            continue
+        mount = root / "cpu" if controllers else root
+        # In a container, the mount's root can be the process's own cgroup.
+        lines = _lines_of(mount / path.lstrip("/") / "cpu.stat") or _lines_of(mount / "cpu.stat")
+        for name, _, value in (line.partition(" ") for line in lines):
+            if name in _THROTTLED_UNITS:
+                return int(value) * _THROTTLED_UNITS[name]
+    return 0.0
+
+
+def _lines_of(path: Path) -> list[str]:
+    """Return the lines of a kernel file, or none if this system does not have it."""
+    try:
+        return path.read_text(errors="replace").splitlines()
+    except OSError:
+        return []
 
 
 def machine_id() -> str:

@@ -2,12 +2,15 @@
 
 import time
 
+import pytest
+
 from shardkv.healing.load_meter import (
     WINDOW_SECONDS,
     LoadMeter,
     ThreadTimes,
     current_thread_times,
     machine_id,
+    throttled_seconds,
 )
 from shardkv.protocol.admin import GroupWork, Work
 
@@ -81,3 +84,31 @@ def test_this_thread_s_own_time_is_read() -> None:
     assert 0.01 < after.computing - before.computing < 1.0
     assert after.waiting >= before.waiting
     assert machine_id() == machine_id()
+
+
+@pytest.mark.parametrize("waiting", [0.0, 0.75])
+def test_a_node_at_its_cpu_quota_is_saturated_but_not_waiting_for_a_core(waiting: float) -> None:
+    times = iter([ThreadTimes(0.0), ThreadTimes(0.25, waiting, throttled=0.75)])
+    meter = LoadMeter(lambda: next(times), dict, "machine")
+    meter.now(0.0)
+
+    assert meter.now(1.0)[:2] == (1000, 0)
+
+
+@pytest.mark.parametrize(
+    ("groups", "directory", "stat"),
+    [
+        ("0::/pod/node", "pod/node", "usage_usec 9\nthrottled_usec 2000000"),
+        ("2:memory:/a\n1:cpu,cpuacct:/node\n0::/", "cpu/node", "throttled_time 2000000000"),
+        ("1:cpu:/hidden/by/the/container", "cpu", "throttled_time 2000000000"),
+    ],
+)
+def test_throttled_time_is_read_from_either_cgroup_version(tmp_path, groups, directory, stat):
+    own = tmp_path / "own"
+    own.write_text(groups)
+    (tmp_path / directory).mkdir(parents=True)
+    assert throttled_seconds(own, tmp_path) == 0
+
+    (tmp_path / directory / "cpu.stat").write_text(stat)
+
+    assert throttled_seconds(own, tmp_path) == pytest.approx(2)
