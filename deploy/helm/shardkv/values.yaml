@@ -10,8 +10,8 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Number of nodes, one per pod. Nodes beyond `foundingNodes` are spares that self-healing and
-# `shardkv ctl` can use. Before you lower this value, drain the pods that will be removed with
+# Number of nodes, one per pod. Nodes beyond `foundingNodes` join the cluster and take their share
+# of the data. Before you lower this value, drain the pods that will be removed with
 # `shardkv ctl drain POD...`.
 replicaCount: 3
 
