@@ -4,9 +4,9 @@ The workload repeatedly writes every source file of Python's standard library. A
 clerks append to a shared counter log, transactions transfer money between 100 accounts, and probes
 read from every shard.
 
-The cluster starts with three nodes. The leader is killed and restarted. Three more nodes join, and
-the cluster automatically migrates half of the shards to them. Then the first group leaves, and all
-processes are killed simultaneously and restarted.
+The cluster starts with three nodes. A fourth node joins and automatically takes its share of the
+shards. A leader is killed and restarted. Two more nodes join and take their shares too. Then the
+first group leaves, and all processes are killed simultaneously and restarted.
 
 The demo checks that:
 
@@ -167,6 +167,8 @@ INITIAL_NODES: Final = 3
 NODES: Final = 6
 """Total number of nodes, including those that join later."""
 SHARDS: Final = 64
+PEAK_MAX: Final = 1.10
+"""The cluster is even once no node holds more than this multiple of an equal share."""
 WRITERS: Final = 48
 """Number of concurrent file writes."""
 APPENDERS: Final = 4
@@ -271,9 +273,9 @@ class Cluster:
         ports = (self._base_port + 10 * number for number in range(NODES))
         return {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(ports, 1)}
 
-    async def grow(self) -> None:
-        """Add the remaining nodes with the commands that an operator would use."""
-        for node in list(self.clients)[INITIAL_NODES:]:
+    async def grow(self, size: int) -> None:
+        """Add nodes until there are `size`, with the commands that an operator would use."""
+        for node in list(self.clients)[INITIAL_NODES + len(self._joined) : size]:
             made = await _shardkv(
                 "init", "--data", str(self.directory / node), "--node", node,
                 "--client", self.clients[node], "--join", self.clients["n1"], "--timeout", "60",
@@ -531,17 +533,22 @@ class Demo:
             The failover time after the leader was killed, and the longest time that a shard was
             unavailable during migration, both in seconds.
         """
-        await self._wait_for_passes(load)
-        self._tell(f"first pass complete, {load.operations / load.seconds:,.0f} writes per second")
-        outage = await self._kill_a_leader(operator, load)
-        began = asyncio.get_running_loop().time()
-        self._tell("three more nodes join; the cluster rebalances automatically")
-        await self._cluster.grow()
-        await self._settled(operator, load, 2)
-        self._tell("the cluster created group 2 on them and migrated half of the shards to it")
-        await self._ctl("leave", "1")
-        await self._settled(operator, load, 3)
+        loop = asyncio.get_running_loop()
+        # The cluster waits before it rebalances, so n4 joins as soon as the workload runs.
+        self._tell("a fourth node joins; the cluster rebalances automatically")
+        await self._cluster.grow(INITIAL_NODES + 1)
+        began = loop.time()
+        await self._wait_for_shares(operator, load, INITIAL_NODES + 1)
         unavailable = load.probes.longest(began)
+        self._tell(f"{load.operations / load.seconds:,.0f} writes per second so far")
+        outage = await self._kill_a_leader(operator, load)
+        began = loop.time()
+        self._tell("two more nodes join")
+        await self._cluster.grow(NODES)
+        config = await self._wait_for_shares(operator, load, NODES)
+        await self._ctl("leave", "1")
+        await self._settled(operator, load, config + 1)
+        unavailable = max(unavailable, load.probes.longest(began))
         self._tell("group 1 has left and holds no shards")
         await self._wait_for_passes(load)
         await self._cluster.kill_all()
@@ -601,6 +608,18 @@ class Demo:
                 raise DemoFailed(f"`shardkv ctl {' '.join(arguments)}` failed")
             self._tell("... timed out; retrying, which is safe")
 
+    async def _wait_for_shares(self, operator: Operator, load: Workload, size: int) -> int:
+        """Wait until `size` nodes hold even shares, and return the configuration's number."""
+
+        async def even() -> Seen | None:
+            seen = await operator.observe()
+            return seen if is_even(size, seen) else None
+
+        seen = await self._until(f"{size} nodes to hold even shares", even, load)
+        shares = ", ".join(f"{node} {n}" for node, n in sorted(shards_by_node(seen).items()))
+        self._tell(f"every node has its share of the {SHARDS} shards' replicas: {shares}")
+        return newest_config(seen)
+
     async def _settled(self, operator: Operator, load: Workload, config: int) -> None:
         async def settled() -> bool:
             return has_settled(config, await operator.observe())
@@ -648,9 +667,8 @@ def has_caught_up(node: str, seen: Seen) -> bool:
 
 def has_settled(config: int, seen: Seen) -> bool:
     """Return whether every group has finished migrating to `config` and all shards are served."""
-    gids = {replica.gid for status in seen.values() if status for replica in status.replicas}
     serving = 0
-    for gid in gids - {0}:
+    for gid in _data_groups(seen):
         found = leader_of(gid, seen)
         if found is None or found[1].config_number < config:
             return False
@@ -659,6 +677,36 @@ def has_settled(config: int, seen: Seen) -> bool:
             return False
         serving += len(phases)
     return serving == SHARDS
+
+
+def is_even(size: int, seen: Seen) -> bool:
+    """Return whether `size` nodes hold even shares of the shards, and no shard is migrating."""
+    shares = shards_by_node(seen)
+    return (
+        has_settled(newest_config(seen), seen)
+        and len(shares) == size
+        and max(shares.values()) * size <= PEAK_MAX * shares.total()
+    )
+
+
+def shards_by_node(seen: Seen) -> Counter[str]:
+    """Return the number of shards in the groups in which each node votes."""
+    return Counter(
+        voter.node for group in _leaders(seen) for voter in group.voters for _ in group.shards
+    )
+
+
+def newest_config(seen: Seen) -> int:
+    """Return the number of the newest configuration that a group has applied."""
+    return max((group.config_number for group in _leaders(seen)), default=0)
+
+
+def _leaders(seen: Seen) -> list[ReplicaStatus]:
+    return [found[1] for gid in _data_groups(seen) if (found := leader_of(gid, seen))]
+
+
+def _data_groups(seen: Seen) -> set[int]:
+    return {replica.gid for status in seen.values() if status for replica in status.replicas} - {0}
 
 
 class ReadableStore(Protocol):
@@ -787,9 +835,10 @@ async def _run(directory: Path, base_port: int, say: Callable[[str], None]) -> i
 def demo(base_port: int, keep: Path | None) -> int:
     """Run a fault tolerance demo on a local cluster and verify the data afterward.
 
-    The cluster grows from 3 nodes to 6. The demo kills a leader with kill -9, and later kills every
-    process to imitate a power failure. Meanwhile, it repeatedly writes every source file of
-    Python's standard library, and several clients append to a shared counter log.
+    The cluster grows from 3 nodes to 4 and then to 6, and each new node takes its share of the
+    data. The demo kills a leader with kill -9, and later kills every process to imitate a power
+    failure. Meanwhile, it repeatedly writes every source file of Python's standard library, and
+    several clients append to a shared counter log.
 
     Exits with status 0 only if no write was lost or duplicated.
     """
