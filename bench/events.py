@@ -145,6 +145,8 @@ async def newcomer(running: Running, options: argparse.Namespace) -> dict[str, A
     """Add a replica of group 1 on a new node, n4, and then remove it."""
     directory = running.data / "n4"
     join = ",".join(running.endpoints)
+    # Otherwise, the cluster would give n4 its share of the shards during the measurement.
+    await asyncio.to_thread(_shardkv, "ctl", "growth", "off", "--endpoints", join)
     words = ("init", "--data", str(directory), "--node", "n4", "--join", join)
     await asyncio.to_thread(_shardkv, *words)
     running.adopt(3, directory)

@@ -100,6 +100,7 @@ def test_shrinking_is_refused_until_the_pods_are_drained(release: Release) -> No
     release.upgrade(values(replicaCount=6))
     assert_serves(release)
 
+    release.shardkv("ctl", "growth", "off")  # Five nodes would get more groups between the drains.
     release.shardkv("ctl", "drain", "shardkv-5")
     release.upgrade(values(replicaCount=5))
     release.shardkv("ctl", "drain", *SURPLUS[:2])
@@ -108,6 +109,7 @@ def test_shrinking_is_refused_until_the_pods_are_drained(release: Release) -> No
     assert_serves(release)
 
     # The drained pods return with their old volumes, and are used like new nodes.
+    release.shardkv("ctl", "growth", "auto")
     release.rollback(2)
     wait_for(
         lambda: "shardkv-5" in release.shardkv("ctl", "query"), "work for shardkv-5", 180, pause=2
@@ -118,7 +120,10 @@ def test_shrinking_is_refused_until_the_pods_are_drained(release: Release) -> No
 def test_empty_pods_are_cordoned_before_they_are_removed_and_forgotten_afterwards(
     release: Release,
 ) -> None:
-    install(release, values(replicaCount=4))
+    install(release, values())
+    release.shardkv("ctl", "growth", "off")  # The fourth pod must stay empty.
+    release.upgrade(values(replicaCount=4))
+    wait_for(lambda: "shardkv-3" in release.shardkv("status"), "shardkv-3 to join", 60, pause=1)
 
     release.upgrade(values())
 

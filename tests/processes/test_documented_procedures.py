@@ -12,6 +12,7 @@ line by itself. A ```python block is a program that must exit successfully. Othe
 specified in comments:
 
 - `<!-- tried: directory needs=... -->` replaces `cluster` if the section starts its own.
+- `<!-- tried: growth off -->` keeps the layout that the section's output depends on.
 - `<!-- tried: lose n2 -->` simulates the loss of the node's machine and disk.
 - `<!-- tried: soon -->` retries the next command until it prints the expected output.
 
@@ -155,6 +156,9 @@ class Reader:
                 self.cluster.kill(name)
                 place = self.cluster.nodes.pop(name).data
                 place.rename(self.directory / f"{name}.lost")
+            case Act(("growth", "off")):
+                assert self.cluster is not None
+                self.cluster.disable_rebalancing()
             case Act(("soon",)):
                 self.patient = True
             case Act(("goes", "on")):

@@ -1,16 +1,34 @@
-"""Tests for automatic scale-out when three nodes join three nodes that are at capacity."""
+"""Tests that nodes which join a cluster of real processes take their share of the shards."""
 
+import asyncio
 import json
 import time
+from collections import Counter
+from contextlib import AsyncExitStack
+from math import inf
 from pathlib import Path
+from random import Random
 
 import pytest
 
 import shardkv
+from shardkv import aio
+from simulator.transfers import Transfers
 from tests.processes.test_moving_nodes import add_node
-from tests.support.processes import Cluster, running, wait_for
+from tests.support.processes import (
+    Cluster,
+    Eyes,
+    Seen,
+    leader_in,
+    replicas_in,
+    run,
+    running,
+    wait_for,
+)
 
 SECONDS_MAX = 120.0
+SHARDS = 20
+PEAK_MAX = 1.10
 
 
 def shares(cluster: Cluster) -> dict[int, int]:
@@ -39,7 +57,7 @@ def test_new_nodes_get_their_share_and_give_it_back(tmp_path: Path) -> None:
         wanted = [str(number).encode() for number in range(200)]
         for number in (4, 5, 6):
             add_node(cluster, number)
-        planned = b"create group 2 on n4, n5, n6 to rebalance shards onto the new nodes"
+        planned = b"create group 2 on n4, n5, n6 to give every node its share of the shards"
         wait_for(lambda: planned in cluster.cli("ctl", "plan").out, "healing's next look")
         assert "healing: in" in cluster.cli("status").out.decode()
 
@@ -51,3 +69,67 @@ def test_new_nodes_get_their_share_and_give_it_back(tmp_path: Path) -> None:
         time.sleep(25.0)  # longer than it waited before
         assert shares(cluster) == {1: 16, 2: 0}
         assert [kv.get(f"k{number}") for number in range(200)] == wanted
+
+
+def is_even(seen: Seen) -> bool:
+    """Whether every shard is served, and no node holds more than `PEAK_MAX` times its share."""
+    gids = {replica.gid for status in seen.values() if status for replica in status.replicas}
+    held: Counter[str] = Counter()
+    for gid in gids - {0}:
+        group = dict(replicas_in(seen, gid)).get(leader_in(seen, gid))
+        if group is None or group.learners or group.outgoing:
+            return False
+        if any(shard.phase != "serving" for shard in group.shards):
+            return False
+        held.update({voter.node: len(group.shards) for voter in group.voters})
+    return held.total() == 3 * SHARDS and max(held.values()) <= PEAK_MAX * 3 * SHARDS / len(seen)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(600)
+def test_transactions_stay_strictly_serializable_while_the_cluster_grows(tmp_path: Path) -> None:
+    """A fourth and then a fifth node join, and each time a node is killed during rebalancing."""
+
+    async def transactions(eyes: Eyes, bank: Transfers) -> None:
+        """Wait until 30 more operations have succeeded."""
+        since = asyncio.get_running_loop().time()
+        await eyes.until(
+            lambda _: sum(since < step.began < step.ended < inf for step in bank.steps) >= 30,
+            "more transactions",
+            SECONDS_MAX,
+        )
+
+    async def grow(cluster: Cluster, bank: Transfers, size: int, leader_of: int) -> None:
+        """Add a node, and kill the leader of a group as soon as a shard migrates to it."""
+        name = (await asyncio.to_thread(add_node, cluster, size)).name
+
+        def has_a_shard(seen: Seen) -> bool:
+            status = seen[name]
+            return status is not None and any(replica.shards for replica in status.replicas)
+
+        async with cluster.eyes() as eyes:
+            await eyes.until(has_a_shard, f"a shard on {name}", SECONDS_MAX)
+            victim = await eyes.leader(leader_of)
+            await asyncio.to_thread(cluster.kill, victim)
+            await transactions(eyes, bank)
+            await asyncio.to_thread(cluster.restart, victim)
+            await eyes.until(is_even, f"even shares on {size} nodes", SECONDS_MAX)
+            await transactions(eyes, bank)
+
+    async def scenario(cluster: Cluster) -> None:
+        async with AsyncExitStack() as stack:
+            clerks = [
+                await stack.enter_async_context(aio.connect(cluster.endpoints)) for _ in range(4)
+            ]
+            bank = Transfers(clerks, Random(1), accounts=16)
+            await bank.open()
+            async with asyncio.TaskGroup() as clients:
+                clients.create_task(bank.run())
+                await grow(cluster, bank, 4, leader_of=1)
+                await grow(cluster, bank, 5, leader_of=0)
+                bank.stop()
+            await bank.judge(clerks[0], timeout=30.0)
+            print(f"checked {len(bank.steps)} operations; rejected: {bank.refused}")
+
+    with running(tmp_path, shards=SHARDS) as cluster:
+        run(scenario(cluster), seconds=540)

@@ -101,6 +101,7 @@ def test_a_node_killed_for_good_is_made_up_for(tmp_path: Path, victim: str) -> N
         assert ("DEAD" in line or "SUSPECT" in line) and "s ago" in line and status.status == 1
 
     with running(tmp_path, nodes=4, groups=2, settings=SETTINGS) as cluster:
+        cluster.disable_rebalancing()
         run(scenario(cluster))
 
 

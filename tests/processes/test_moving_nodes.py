@@ -156,6 +156,7 @@ def test_a_replacement_that_is_cut_off_anywhere_is_finished_by_asking_again(
             await load.finish()
 
     with running(tmp_path, groups=2) as cluster:
+        cluster.disable_rebalancing()
         add_node(cluster, 4)
         run(scenario(cluster), seconds=150)
 
@@ -264,6 +265,7 @@ def test_a_node_that_was_removed_while_it_was_down_finds_out_and_drops_its_data(
         return await eyes.until(all_lead, "every group led")
 
     with running(tmp_path, groups=2) as cluster:
+        cluster.disable_rebalancing()
         add_node(cluster, 4)
         run(scenario(cluster), seconds=150)
 
@@ -297,6 +299,7 @@ def test_every_node_is_replaced_and_the_cluster_is_found_where_it_went(tmp_path:
             await clerk.put("again", "1")
 
     with running(tmp_path, groups=2) as cluster:
+        cluster.disable_rebalancing()
         for number in (4, 5, 6):
             add_node(cluster, number)
         run(scenario(cluster), seconds=150)
@@ -343,6 +346,7 @@ def test_operators_who_act_at_once_are_put_in_order(tmp_path: Path) -> None:
             await load.finish()
 
     with running(tmp_path, groups=2) as cluster:
+        cluster.disable_rebalancing()
         add_node(cluster, 4)
         add_node(cluster, 5)
         run(scenario(cluster), seconds=150)

@@ -98,6 +98,7 @@ def test_nodes_found_join_and_move_with_certificates_for_their_own_address(hosts
         hosts.start(f"n{number}", number + 1, seeds)
     wait_for(lambda: hosts.says(seeds, "put", "a", "one", "--timeout", "5"), "the founding", 60)
 
+    assert hosts.says(seeds, "ctl", "growth", "off") is not None
     hosts.start("n4", 5, seeds)
     wait_for(lambda: "n4" in (hosts.says(seeds, "status") or ""), "n4 registered", 60)
     assert hosts.says(seeds, "ctl", "replace", "n3", "n4", "--timeout", "60") is not None

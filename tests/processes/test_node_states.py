@@ -49,6 +49,7 @@ def upgrade(cluster: Cluster, name: str) -> None:
 
 def test_states_are_set_shown_authorized_and_audited(tmp_path: Path) -> None:
     with running(tmp_path, nodes=5) as cluster:
+        cluster.disable_rebalancing()
         assert ctl(cluster, "cordon", "n5", "--dry-run") == "mark n5 as cordoned\n"
         assert ctl(cluster, "drain", "n2", "--dry-run").startswith("mark n2 as draining\n")
         unknown = cluster.cli("ctl", "cordon", "n5", "n9")
@@ -101,6 +102,7 @@ def test_drains_work_across_a_rolling_upgrade_from_0_3(tmp_path: Path) -> None:
     sources = {"PYTHONPATH": str(tmp_path / "0.3.0")}
     with running(tmp_path / "cluster", nodes=5, settings=sources) as cluster:
         del cluster.settings["PYTHONPATH"]  # A node that restarts runs the current version.
+        cluster.disable_rebalancing()
         assert {node["version"] for node in status(cluster)["nodes"]} == {"0.3.0"}
         assert old_ctl("drain", "n2").returncode == 0
         upgrade(cluster, "n3")

@@ -175,6 +175,7 @@ def test_http(newcomer: Newcomer) -> None:
 def test_run_it_for_long(newcomer: Newcomer) -> None:
     """n7 is a node that has joined, as the page on replacing one has it."""
     cluster = newcomer.cluster
+    cluster.disable_rebalancing()
     newcomer.types(
         "shardkv init --data ./data/n7 --node n7 --client 127.0.0.1:7450 "
         f"--join {cluster.endpoints[0]}",

@@ -117,6 +117,7 @@ def test_two_of_three_nodes_are_lost_and_the_third_goes_on(tmp_path: Path) -> No
             with pytest.raises(VersionMismatch):
                 kv.put("key 0", "by who has read what is lost", if_version=2)
 
+        cluster.disable_rebalancing()
         for name in ("n4", "n5"):
             new_node(cluster, name)
         refused(

@@ -363,6 +363,7 @@ def test_a_node_joins_with_a_group_and_the_first_group_leaves(
 ) -> None:
     """`init --join`, `node`, `ctl join`, `ctl leave`, `ctl join` again."""
     ask(cluster, "put", "kept", "value")
+    cluster.disable_rebalancing()
     assert _init_n4(cluster, tmp_path).status == 0
     twice = _init_n4(cluster, tmp_path)
     assert twice.status == 4

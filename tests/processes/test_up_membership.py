@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(240)]
 
 def test_up_leaves_out_a_forgotten_node_and_names_its_replacement(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
+        cluster.disable_rebalancing()
         n3, n4 = cluster.data / "n3", cluster.data / "n4"
         client, seed = f"127.0.0.1:{cluster.base_port + 30}", cluster.endpoints[0]
         as_ops(cluster, "init", f"--data={n4}", "--node=n4", f"--client={client}", f"--join={seed}")

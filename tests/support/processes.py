@@ -472,6 +472,11 @@ class Cluster:
         env = {"SHARDKV_ENDPOINTS": ",".join(self.endpoints), "XDG_CONFIG_HOME": logins, **env}
         return self._warm.run(*words, stdin=stdin, **env)
 
+    def disable_rebalancing(self) -> None:
+        """Run `ctl growth off`, so that groups and replicas stay where the test puts them."""
+        ended = self.cli("ctl", "growth", "off")
+        assert ended.status == 0, ended
+
     # Ending
 
     def close(self) -> None:
