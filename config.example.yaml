@@ -125,8 +125,8 @@ node: n1
 # (older name: keep_writes; SHARDKV_KEEP_WRITES, --keep-writes)
 #hinted_handoff_prefixes: []
 
-# enable self-healing: re-create the replicas of dead nodes on other nodes, and move leaders to the
-# best-suited nodes
+# enable self-healing: re-create the replicas of dead nodes on other nodes, rebalance replicas and
+# shards (see `shardkv ctl growth`), and move leaders to the best-suited nodes
 # (true or false; SHARDKV_HEAL, --heal)
 #heal: true
 

@@ -144,7 +144,7 @@ class Relocation:
     async def vacated(self, node: str) -> None:
         """Record that a node was fully replaced, so that it is not refilled before it is stopped.
 
-        A node that is down stays active and becomes a spare if it returns.
+        A node that is down stays active, so rebalancing gives it replicas again if it returns.
         """
         seen = await self._operator.observe()
         if seen.get(node) is not None and not groups_on(node, seen):

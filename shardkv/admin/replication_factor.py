@@ -72,9 +72,13 @@ def under_replication_warnings(
 def spare_node_advice(view: View | None, statuses: Sequence[NodeStatus]) -> str:
     """Return advice for empty nodes that no group needs, or "" if there are none.
 
-    Nodes that are out of service are not spares.
+    Only a cluster without automatic rebalancing has such spares. Otherwise, the balance report says
+    when an empty node gets its share, or why it does not. Nodes that are out of service are not
+    spares.
     """
-    if view is None or under_replication_warnings(view, statuses):
+    if view is None or auto_grow_enabled(view.directory):
+        return ""
+    if under_replication_warnings(view, statuses):
         return ""
     excluded = out_of_service(view.directory)
     statuses = [one for one in statuses if one.node not in excluded]
@@ -83,15 +87,10 @@ def spare_node_advice(view: View | None, statuses: Sequence[NodeStatus]) -> str:
         return ""
     others = sorted((one for one in statuses if one.replicas), key=lambda one: len(one.replicas))
     nodes = sorted([*idle, *(one.node for one in others)][:COPIES])
-    by_itself = auto_grow_enabled(view.directory)
-    if by_itself and len(idle) >= COPIES:
-        how = "has no replicas but will soon get", "have no replicas but will soon get"
-        return f"{named(idle, *how)} a new group; see `shardkv ctl plan`"
     taken = [gid for gid in view.directory.groups if not is_metadata_record(gid)]
     example = f"{max(taken, default=0) + 1}={','.join(nodes)}"
-    share = ", or take over shards when another node is full" if by_itself else ""
     return (
-        f"{named(idle, 'has', 'have')} no replicas and will replace a node that fails{share}; "
+        f"{named(idle, 'has', 'have')} no replicas and will replace a node that fails; "
         f"to assign shards now, run `shardkv ctl join {example}`"
     )
 

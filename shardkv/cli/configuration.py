@@ -76,8 +76,9 @@ def join(request: Request, groups: tuple[GroupSpec, ...], dry_run: bool, few_cop
     A group that does not exist yet is created on the given nodes. Use three nodes, so that no shard
     depends on a single disk.
 
-    Shards migrate until they are spread evenly over all groups; `status` shows the progress. If the
-    command is interrupted, run it again to finish.
+    Each new group takes an equal share of the shards from the groups that have the most. No shard
+    moves between the other groups. `status` shows the progress. If the command is interrupted, run
+    it again to finish.
     """
     if dry_run:
         _preview(request, lambda view: configuration.joined(view, groups, few_copies=few_copies))
@@ -140,7 +141,7 @@ Examples:
 @_dry_run_option
 @cluster_options
 def move(request: Request, shard: int, gid: int, dry_run: bool) -> None:
-    """Assign one shard to a group. The next join or leave may move it again."""
+    """Assign one shard to a group. A later join, leave or rebalancing may move it again."""
     if dry_run:
         change = Move(ShardId(shard), GroupId(gid))
         _preview(request, lambda _: change)
@@ -333,8 +334,8 @@ def updated_replication_factors(
     epilog="""\b
 Examples:
   shardkv ctl growth            # show the current mode
-  shardkv ctl growth auto       # three new nodes get a new group and shards
-  shardkv ctl growth off        # new groups are created only by `ctl join`
+  shardkv ctl growth auto       # every node gets its share of the data
+  shardkv ctl growth off        # stop rebalancing replicas and shards
 """
 )
 @click.argument("when", required=False, type=Switch(on="auto", off="off"))
@@ -343,12 +344,15 @@ Examples:
 def growth(request: Request, when: str | None, dry_run: bool) -> None:
     """Show or set the automatic rebalancing mode.
 
-    In `auto` mode, new nodes automatically receive their share of the shards, and replicas of a
-    group that share a failure domain are moved apart. Cordoned, draining and drained nodes receive
-    nothing.
+    In `auto` mode, the cluster creates groups and moves replicas until every node has its share,
+    moves shards off a node that keeps having too much load or data, and moves apart the replicas of
+    a group that share a failure domain. Cordoned, draining and drained nodes receive nothing.
 
-    The default is `auto`, except in clusters bootstrapped by version 0.1.0. `ctl plan` shows the
-    next step.
+    `off` stops all of this. A migration that has started still finishes, and repairs, drains and
+    leader placement continue.
+
+    The default is `auto`, except in clusters bootstrapped by version 0.1.0 or 0.2.0. `ctl plan`
+    shows the imbalance and the next step.
     """
 
     async def work() -> bool:

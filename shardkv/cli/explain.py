@@ -21,10 +21,12 @@ from shardkv.admin.replication_factor import spare_node_advice
 from shardkv.cli.connection import connect_cluster, controller
 from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.diagnosis.ask_nodes import ask
+from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks, notes_not_in
 from shardkv.diagnosis.shard_availability import not_served
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import (
     HEALTH,
+    BalanceReport,
     HealthReport,
     MemberStatus,
     NodeHealth,
@@ -472,31 +474,38 @@ def plan(request: Request) -> None:
     The controller leader plans and runs these steps once per second, unless `heal: false` is set on
     that node.
 
+    "balance" shows the largest share of the shards, the load and the data that any node has, as a
+    multiple of an equal share. Load and data appear only while they are large enough to matter.
+
     Exits with status 1 if the controller has no leader, in which case self-healing is paused.
     """
 
-    async def work() -> tuple[Survey, HealthReport | None, list[str]]:
+    async def work() -> tuple[Survey, HealthReport | None, BalanceReport | None, list[str]]:
         async with connect_cluster(request, "ctl") as reached:
             for _ in range(NEW_LEADER_LOOKS):
                 found = await reached.survey()
-                report = await health_report(reached.transport, found.seen)
+                report, balance = await asyncio.gather(
+                    health_report(reached.transport, found.seen),
+                    fetch_balance(reached.transport, found.seen),
+                )
                 if report is not None or leader_of(CONTROLLER, found.seen) is None:
                     break
                 await asyncio.sleep(HEALTH_SECONDS)
-            return found, report, await not_served(reached.transport, found.config, found.seen)
+            faults = await not_served(reached.transport, found.config, found.seen)
+            return found, report, balance, faults
 
-    found, report, faults = run(work())
+    found, report, balance, faults = run(work())
     if report is None:
         from shardkv.cli.failures import refused
 
         raise refused(explain_missing_plan(found))
     if request.as_json:
-        print_json({**health_json(report), "not_served": faults})
+        print_json({**health_json(report), "not_served": faults, "balance": balance_json(balance)})
     else:
         idle = spare_node_advice(
             found.view, [status for status in found.seen.values() if status is not None]
         )
-        lines = [*faults, _plan_text(report).rstrip("\n"), *([idle] if idle else [])]
+        lines = [*faults, *plan_lines(report, balance), *([idle] if idle else [])]
         sys.stdout.write("\n".join(lines) + "\n")
 
 
@@ -607,16 +616,21 @@ def format_disk_problem(report: HealthReport, node: str) -> tuple[str, ...]:
     return full if found.quick else (*full, "disk slow")
 
 
-def _plan_text(report: HealthReport) -> str:
+def plan_lines(report: HealthReport, balance: BalanceReport | None) -> list[str]:
+    """Format the next step and its obstacles, the balance, the nodes and the recent steps."""
     lines = [f"next: {report.step or 'nothing'}"]
     lines += [f"  {line}" for line in report.why]
+    if balance is not None:
+        lines.append(format_peaks(balance))
+        if report.heal:  # Otherwise the plan has already said that everything is disabled.
+            lines += [f"  {note}" for note in notes_not_in(balance, (report.step, *report.why))]
     for node in report.nodes:
         lines.append(
             f"{node.node} {format_health(report, node.node)}: {node.replicas} replicas, "
             f"leads {node.leads}"
         )
     lines += [f"done: {line}" for line in report.done]
-    return "\n".join(lines) + "\n"
+    return lines
 
 
 def _explanation_json(found: Explanation) -> Mapping[str, Any]:

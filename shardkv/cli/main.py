@@ -179,7 +179,7 @@ CTL_COMMANDS: Final = {
     ),
     "plan": (
         "shardkv.cli.explain:plan",
-        "Show the next self-healing step.",
+        "Show the imbalance and the next self-healing step.",
     ),
     "verify": ("shardkv.cli.verify:verify", "Check that the replicas of each group are identical."),
     "compact": ("shardkv.cli.compact:compact", "Free the disk space of deleted data now."),

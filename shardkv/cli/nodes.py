@@ -439,8 +439,9 @@ def init(
 ) -> None:
     """Create the data directory for a node that will join a running cluster.
 
-    The directory must be new or empty. Start the node with `shardkv node`; it holds no data until
-    it is assigned a replica. The node can reuse the address of a permanently lost node.
+    The directory must be new or empty. Start the node with `shardkv node`. It then receives its
+    share of the data, unless it is cordoned or `shardkv ctl growth` is off. The node can reuse the
+    address of a permanently lost node.
     """
     addresses = _addresses(node, client, peer, http)
     given = {"node": node, **addresses}

@@ -91,7 +91,8 @@ def replace(request: Request, old: Source, new: str, dry_run: bool) -> None:
     gets new replicas in place of those that it lost.
 
     If all replicas are moved off a running node, it is marked as implicitly drained, so that the
-    cluster does not refill it before you stop it. `shardkv ctl uncordon OLD` makes it a spare.
+    cluster does not refill it before you stop it. After `shardkv ctl uncordon OLD`, it can receive
+    replicas again.
     """
 
     async def work() -> list[MemberChange]:

@@ -42,12 +42,14 @@ from shardkv.cli.node_health import (
     totals_json,
 )
 from shardkv.cli.request import Request, cluster_options, print_json, run
+from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks, notes_not_in
 from shardkv.diagnosis.events import ASPECTS, ONCE
 from shardkv.diagnosis.shard_availability import SERVED, not_served
 from shardkv.diagnosis.survey import Survey, ask_all
 from shardkv.http.cluster import hinted_writes_json, placement_of, storage_json
 from shardkv.protocol.admin import (
     STORAGE,
+    BalanceReport,
     HealthReport,
     NodeLoad,
     NodeStatus,
@@ -210,6 +212,9 @@ def status(request: Request, watch: bool, events: bool) -> None:
     "disk" is the size of the node's files. "hits" is the percentage of records that were read from
     memory, which holds the latest writes, instead of from LevelDB's tables.
 
+    "balance" is the largest share that any node has, as a multiple of an equal share, followed by
+    what rebalancing does next or why it does nothing. It does not affect the exit status.
+
     Exits with status 1 if a shard is not served, a node is unresponsive or low on disk space, or a
     replica has stopped or lost log entries. The command reads one key from each group to check
     this. With --events, it exits with status 0.
@@ -266,7 +271,9 @@ async def _look(reached: ClusterConnection) -> "StatusView":
     """Query the status of all nodes, and read one key from every group."""
     found = await reached.survey()
     clients = [status.client for status in found.seen.values() if status is not None]
-    kept = await hinted_writes_by_node(reached, found)
+    kept, balance = await asyncio.gather(
+        hinted_writes_by_node(reached, found), fetch_balance(reached.transport, found.seen)
+    )
     report, node_loads, faults, problems, locks, stored = await asyncio.gather(
         health_report(reached.transport, found.seen),
         loads(reached.transport, clients),
@@ -285,6 +292,7 @@ async def _look(reached: ClusterConnection) -> "StatusView":
         locks=[one for one in locks.values() if isinstance(one, Locks)],
         stored={at: one for at, one in stored.items() if isinstance(one, NodeStorage)},
         kept=kept,
+        balance=balance,
         at=datetime.now().astimezone(),
     )
 
@@ -301,6 +309,7 @@ class StatusView:
         locks: The locks in the groups that each node leads.
         stored: Storage statistics, by client address.
         kept: Undelivered hinted writes, by node name.
+        balance: The controller leader's balance report, or None if there is none.
         at: The current time.
     """
 
@@ -315,9 +324,11 @@ class StatusView:
         locks: Sequence[Locks] = (),
         stored: Mapping[str, NodeStorage] = MappingProxyType({}),
         kept: Mapping[str, HintQueueStatus] = MappingProxyType({}),
+        balance: BalanceReport | None = None,
         at: datetime,
     ) -> None:
         self.report = report
+        self.balance = balance
         self.at = at
         self.faults = faults
         self.differences = tuple(dict.fromkeys(differences))
@@ -440,6 +451,7 @@ class StatusView:
             "served": dict(zip(("shards", "of"), self._served(), strict=True)),
             "locks": dict(zip(("held", "waiting"), self._locks(), strict=True)),
             "healing": health_json(self.report) if self.report is not None else None,
+            "balance": balance_json(self.balance),
             "groups": [self._group_json(gid) for gid in self.gids],
         }
 
@@ -501,6 +513,8 @@ class StatusView:
             f"{format_health(self.liveness_by_node)}; {served} of {shards} shards served",
             format_requests(self.totals, len(self.liveness_by_node)),
         )
+        if self.balance is not None:
+            lines = (*lines, self._balance_line(self.balance))
         if (locks := self._locks()) != (0, 0):
             lines = (*lines, f"{_many(locks[0], 'lock')} held, {_many(locks[1], 'client')} waiting")
         if prefixes := prefixes_of(self.kept.values()):
@@ -516,6 +530,12 @@ class StatusView:
         return Group(
             *map(WrappedLine, lines), *wrong, Text(), self._node_table(), self._group_table()
         )
+
+    def _balance_line(self, balance: BalanceReport) -> str:
+        """Return the peaks, and the first note that no `healing:` line shows."""
+        notes = notes_not_in(balance, self.report.coming if self.report is not None else ())
+        more = [f"{len(notes) - 1} more in `shardkv ctl plan`"] if len(notes) > 1 else []
+        return "; ".join([format_peaks(balance), *notes[:1], *more])
 
     def _locks(self) -> tuple[int, int]:
         """Return the number of held locks and the number of waiting clients."""

@@ -1,11 +1,21 @@
 """The report on how even a cluster is, for `ctl plan`, `status`, the metrics and the web UI."""
 
+from typing import Final
+
+from shardkv.diagnosis.balance import NEXT_STEP
 from shardkv.healing import growth
 from shardkv.healing.cluster_view import ClusterView, HealPolicy
 from shardkv.healing.context import PlanningContext
 from shardkv.healing.shard_placement import mean_of, node_totals, peak_of
 from shardkv.healing.step_types import describe
-from shardkv.protocol.admin import BalanceReport, Peak
+from shardkv.protocol.admin import IT_WILL, BalanceReport, Peak
+
+STATES: Final = ("disabled", "idle", "active", "waiting", "blocked")
+"""The results of `rebalancing_state`."""
+
+_MIGRATING: Final = "shards are migrating"
+_UNSETTLED: Final = "rebalancing waits until every replica is running and no membership is changing"
+_DRAINING: Final = "rebalancing waits until the drain has finished"
 
 
 def balance_report(view: ClusterView, policy: HealPolicy) -> BalanceReport:
@@ -23,14 +33,27 @@ def balance_report(view: ClusterView, policy: HealPolicy) -> BalanceReport:
     return BalanceReport(1, int(is_enabled), tuple(peaks), tuple(_notes(context)))
 
 
+def rebalancing_state(report: BalanceReport) -> str:
+    """Reduce the notes of a report from this process to one of `STATES`, for a metric label."""
+    if not report.enabled:
+        return "disabled"
+    if any(n == _MIGRATING or n.startswith(NEXT_STEP) or IT_WILL in n for n in report.notes):
+        return "active"
+    if _UNSETTLED in report.notes or _DRAINING in report.notes:
+        return "waiting"
+    return "blocked" if report.notes else "idle"
+
+
 def _notes(context: PlanningContext) -> list[str]:
     if not context.policy.heal:
         return ["rebalancing is disabled (heal: false)"]
     if context.view.growth is None:
         return ["rebalancing is disabled; run `shardkv ctl growth auto` to enable it"]
     if any(group.moving for group in context.view.groups):
-        return ["shards are migrating"]
+        return [_MIGRATING]
     if not context.is_calm():
-        return ["rebalancing waits until every replica is running and no membership is changing"]
+        return [_UNSETTLED]
+    if any(context.held[node] and context.state(node).must_be_empty for node in context.nodes):
+        return [_DRAINING]
     step = growth.next_growth_step(context)
-    return [*context.why, *([] if step is None else [f"next step: {describe(step)}"])]
+    return [*context.why, *([] if step is None else [NEXT_STEP + describe(step)])]

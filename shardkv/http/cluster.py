@@ -10,9 +10,11 @@ from typing import Any, Final, NamedTuple
 from raft.histogram import BOUNDS_US
 from shardctrler.node_states import state_of
 from shardctrler.types import NO_GROUP, View
+from shardkv.diagnosis.balance import balance_json
 from shardkv.diagnosis.quorum_loss import describe_outages, outages
 from shardkv.diagnosis.survey import members_of
 from shardkv.protocol.admin import (
+    BalanceReport,
     HealthReport,
     NodeLoad,
     NodeStatus,
@@ -44,6 +46,7 @@ class Sample(NamedTuple):
     health: HealthReport | None = None  # From the controller's leader; None if it did not respond.
     storage: Mapping[str, NodeStorage | None] = MappingProxyType({})
     kept: Mapping[str, HintQueueStatus | None] = MappingProxyType({})
+    balance: BalanceReport | None = None  # Also from the controller's leader.
 
 
 def cluster_document(
@@ -88,6 +91,7 @@ def cluster_document(
             *(line for about in now.kept.values() if about is not None for line in about.sentences),
         ],
         "healing": list(now.health.coming) if now.health is not None else [],
+        "balance": balance_json(now.balance),
         "nodes": nodes,
         "groups": groups,
         "shards": _shards(view, now),

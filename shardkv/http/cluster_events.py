@@ -17,6 +17,7 @@ from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.ask_nodes import ask
+from shardkv.diagnosis.balance import fetch_balance
 from shardkv.diagnosis.events import EventLog, LocalGroupView, events_between, local_events
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.http.replies import RETRY_MS
@@ -221,6 +222,7 @@ class ClusterMonitor:
             health,
             storage,
             kept,
+            await fetch_balance(around.transport, seen, ASK_SECONDS),
         )
         if self._sample is not None:
             self.events.add(events_between(self._sample.seen, sample.seen), self._when())

@@ -26,13 +26,14 @@ from shardctrler.node_states import NodeState
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.readiness import reasons_not_ready
+from shardkv.healing.balance_report import STATES, rebalancing_state
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.http.cluster import placement_of
 from shardkv.http.node_view import AccessStats, RunningNode, StartingNode
 from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.audit import DOORS
 from shardkv.node.compaction import Compactor
-from shardkv.protocol.admin import NodeStatus, ReplicaStatus
+from shardkv.protocol.admin import BalanceReport, NodeStatus, ReplicaStatus
 
 
 class HttpMetrics:
@@ -153,6 +154,7 @@ class _NodeCollector(Collector):
             yield from _raft(node.host)
             yield _desired_voters(status, node.replication_factor_of)
             yield _placement(placement_of(node.view, status.node))
+            yield from _balance(node.healer.balance() if node.healer is not None else None)
             yield from _shards(status, node)
             yield from _transactions(node.assembly)
             yield _levels(node.assembly)
@@ -373,6 +375,29 @@ def _placement(current: str | None) -> Family:
     for label in dict.fromkeys(state.label for state in NodeState):
         family.add_metric((label,), int(label == current))
     return family
+
+
+def _balance(report: BalanceReport | None) -> Iterator[Family]:
+    peaks = GaugeMetricFamily(
+        "shardkv_balance_peak_ratio",
+        "Largest share of the shards, load or data that any node has, divided by an equal share; "
+        "reported by the controller's leader.",
+        labels=("kind", "peak_node"),
+    )
+    states = GaugeMetricFamily(
+        "shardkv_rebalancing_state",
+        "1 for the current state of rebalancing, 0 for the others; reported by the controller's "
+        "leader. `shardkv ctl plan` shows the reason.",
+        labels=("state",),
+    )
+    if report is not None and report.leads:
+        for peak in report.peaks:
+            peaks.add_metric((peak.kind, peak.node), peak.ratio / 1000)
+        current = rebalancing_state(report)
+        for state in STATES:
+            states.add_metric((state,), int(state == current))
+    yield peaks
+    yield states
 
 
 def _desired_voters(status: NodeStatus, replication_factor: Callable[[int], int]) -> Family:

@@ -13,6 +13,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.events import EventLog, LocalGroupView
 from shardkv.diagnosis.shard_availability import missing_here
+from shardkv.healing.healer import Healer
 from shardkv.http.cluster_events import MonitorContext
 from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.audit import Door
@@ -75,6 +76,8 @@ class RunningNode(NamedTuple):
     """Compares replicas. None if the node has no scrubber."""
     compactor: Compactor | None = None
     """Frees disk space. None if the node keeps everything in memory."""
+    healer: Healer | None = None
+    """Repairs and rebalances the cluster. None if the node has no healer."""
 
     @property
     def view(self) -> View | None:

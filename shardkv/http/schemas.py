@@ -469,6 +469,25 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
                 "items": {"type": "string"},
                 "description": "The next self-healing steps and their reasons.",
             },
+            "balance": {
+                "type": ["object", "null"],
+                "description": "How even the nodes are. Null if the controller has no leader, or "
+                "its leader runs 0.5.0 or older.",
+                "required": ["enabled", "peaks", "notes"],
+                "properties": {
+                    "enabled": {"type": "boolean", "description": "Whether rebalancing is on."},
+                    "peaks": {
+                        **_OPEN,
+                        "description": "For `shards`, `load` and `data`: the `node` with the "
+                        "largest share, and the `ratio` of that share to an equal share.",
+                    },
+                    "notes": {
+                        "type": "array",
+                        "items": {"type": "string"},
+                        "description": "The next step and its reason, or why no step can help.",
+                    },
+                },
+            },
             "nodes": {"type": "array", "items": _OPEN},
             "groups": {"type": "array", "items": _OPEN},
             "shards": {"type": "array", "items": _OPEN},

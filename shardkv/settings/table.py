@@ -232,7 +232,8 @@ class NodeConfig:
     )  # fmt: skip
     heal: bool = _key(
         Key(TRUTH, "enable self-healing: re-create the replicas of dead nodes on other nodes, "
-        "and move leaders to the best-suited nodes", default=True)
+        "rebalance replicas and shards (see `shardkv ctl growth`), and move leaders to the "
+        "best-suited nodes", default=True)
     )  # fmt: skip
     heal_grace_seconds: int = _key(
         Key(WHOLE, "how long a node must be unresponsive before its replicas are re-created on "

@@ -277,7 +277,7 @@ class SimFront:
         )
         local = node.assembly.local_reads()
         clerk = NodeClerk(node.transport, node.assembly.client, rng=Random(seed), local=local)
-        self._runs = RunningNode(starting, clerk, node.host, node.assembly)
+        self._runs = RunningNode(starting, clerk, node.host, node.assembly, healer=node.healer)
         self.front.run(self._runs)
         self.http = HttpClient(self.front.app)
 

@@ -2,7 +2,7 @@ import { describe, expect, it } from 'vitest'
 import { consequences, incomplete } from '../src/model/consequences'
 import { bytes, duration, listed, milliseconds, rate, ranges } from '../src/model/format'
 import { moved } from '../src/model/grid'
-import { cellOf, groupBadge, groupColour, nextGid, nodeBadge, otherPages, placementBadge, shardsByGroup, standing, successors, troubleBadge } from '../src/model/view'
+import { balanceNotes, cellOf, groupBadge, groupColour, nextGid, nodeBadge, otherPages, peakLabels, placementBadge, shardsByGroup, standing, successors, troubleBadge } from '../src/model/view'
 import { viewOf } from '../src/model/places'
 import { cluster, group, held, node, serving, silent } from './documents'
 
@@ -37,6 +37,15 @@ describe('nodes and groups', () => {
     [undefined, node('n1')],
   ])('the placement badge of a node is %s', (text, given) => {
     expect(placementBadge(given)?.text).toBe(text)
+  })
+
+  it('shows an imbalance without calling the cluster unhealthy', () => {
+    const peaks = { shards: { node: 'n1', ratio: 1 }, load: { node: 'n2', ratio: 1.523 } }
+    const balance = { enabled: true, peaks, notes: ['moving shards cannot help'] }
+    expect(peakLabels(balance)).toEqual(['shards 1.00×', 'load 1.52× on n2'])
+    expect(balanceNotes(balance)).toEqual(balance.notes)
+    expect(balanceNotes({ ...balance, notes: [] })).toEqual(['rebalancing has nothing to do'])
+    expect(standing(cluster({ balance })).tone).toBe('good')
   })
 
   it('reports when an unresponsive node was last seen', () => {

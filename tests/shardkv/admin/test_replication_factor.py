@@ -185,5 +185,7 @@ def test_a_node_that_holds_nothing_is_named_with_what_gives_it_work() -> None:
         "n4 has no replicas and will replace a node that fails; to assign shards now, run "
         "`shardkv ctl join 2=n2,n3,n4`"
     )
+    growing = set_auto_grow_command(whole, True).view
+    assert spare_node_advice(growing, [*nodes, node("n4")]) == "", "it gets its share instead"
     lacking = view(ReplicationFactors(5), {1: "n1 n2 n3"}, "n1 n2 n3 n4")
     assert spare_node_advice(lacking, [*nodes, node("n4")]) == "", "it is waited for by the group"

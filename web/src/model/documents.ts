@@ -67,6 +67,14 @@ export type ShardDocument = {
   holders: Holder[]
 }
 
+export type BalanceDocument = {
+  enabled: boolean
+  /** For shards, load and data: the node with the largest share, and that share divided by an equal share. */
+  peaks: Record<string, { node: string; ratio: number }>
+  /** The next step and its reason, or why no step can help. */
+  notes: string[]
+}
+
 export type ClusterDocument = {
   number: number
   at: string
@@ -78,6 +86,8 @@ export type ClusterDocument = {
   warnings?: string[]
   /** The next self-healing steps, with their reasons. */
   healing?: string[]
+  /** Null if the controller has no leader, or its leader runs an older release. */
+  balance?: BalanceDocument | null
   nodes: NodeDocument[]
   groups: GroupDocument[]
   shards: ShardDocument[]

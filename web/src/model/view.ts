@@ -1,6 +1,6 @@
 // Derives badges, labels and summaries from cluster snapshots.
 
-import type { ClusterDocument, GroupDocument, NodeDocument, ReplicaDocument } from './documents'
+import type { BalanceDocument, ClusterDocument, GroupDocument, NodeDocument, ReplicaDocument } from './documents'
 import { duration, listed, plural } from './format'
 
 export type Tone = 'good' | 'warn' | 'bad' | 'idle'
@@ -124,6 +124,19 @@ export function standing(now: ClusterDocument): Badge {
   const all = `${plural(now.nodes.length, 'node')} and ${plural(stores, 'group')} are healthy`
   const underWay = moving > 0 ? [`${plural(moving, 'shard')} migrating`, ...healing] : healing
   return { tone: underWay.length > 0 ? 'idle' : 'good', text: [all, ...underWay].join('; ') }
+}
+
+/** Formats each peak as `shardkv status` does (shardkv/diagnosis/balance.py). */
+export function peakLabels(balance: BalanceDocument): string[] {
+  return Object.entries(balance.peaks).map(([kind, { node, ratio }]) => {
+    const times = ratio.toFixed(2)
+    return `${kind} ${times}×${times === '1.00' ? '' : ` on ${node}`}`
+  })
+}
+
+/** Returns sentences that say what rebalancing does next, or why it does nothing. */
+export function balanceNotes(balance: BalanceDocument): string[] {
+  return balance.notes.length > 0 ? balance.notes : ['rebalancing has nothing to do']
 }
 
 /** Returns the web UI URLs of the other nodes whose addresses are known. */

@@ -1,3 +1,4 @@
+import { Balance } from './Balance'
 import { Charts } from './Charts'
 import { EventList } from './Events'
 import { Figures } from './Figures'
@@ -30,6 +31,7 @@ export function Overview() {
             <Legend />
             {active.length > 0 && <MoveList moves={active.slice(0, 3)} brief />}
           </Panel>
+          {cluster.balance && <Balance balance={cluster.balance} />}
         </div>
         <div className="stack">
           <Charts />

@@ -1,0 +1,59 @@
+"""Fetch and format the controller leader's report on how even the cluster is."""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from labrpc.transport import Transport
+from shardctrler.types import CONTROLLER
+from shardkv.diagnosis.ask_nodes import CALL_SECONDS, ask
+from shardkv.protocol.admin import BALANCE, IT_WILL, BalanceReport, Peak, Seen, leader_of
+
+NEXT_STEP: Final = "next step: "
+"""The prefix of the note that describes a step which is due."""
+
+
+async def fetch_balance(
+    transport: Transport, seen: Seen, seconds: float = CALL_SECONDS
+) -> BalanceReport | None:
+    """Return the report, or None if the controller has no leader that provides one.
+
+    A leader of an older release rejects the request immediately.
+    """
+    found = leader_of(CONTROLLER, seen)
+    status = seen[found[0]] if found is not None else None
+    if status is None:
+        return None
+    report = await ask(transport, status.client, BALANCE, BalanceReport, seconds=seconds)
+    return report if report is not None and report.leads else None
+
+
+def balance_json(report: BalanceReport | None) -> dict[str, Any] | None:
+    """Convert a report to JSON."""
+    return report and {
+        "enabled": bool(report.enabled),
+        "peaks": {
+            peak.kind: {"node": peak.node, "ratio": peak.ratio / 1000} for peak in report.peaks
+        },
+        "notes": list(report.notes),
+    }
+
+
+def format_peaks(report: BalanceReport) -> str:
+    """Format the peaks, as in `balance: shards 1.00x, load 1.52x on n2`."""
+    return f"balance: {', '.join(map(_format_peak, report.peaks)) or 'unknown'}"
+
+
+def _format_peak(peak: Peak) -> str:
+    ratio = f"{peak.ratio / 1000:.2f}"
+    return f"{peak.kind} {ratio}x" + ("" if ratio == "1.00" else f" on {peak.node}")
+
+
+def notes_not_in(report: BalanceReport, shown: Sequence[str]) -> list[str]:
+    """Return the notes that the given lines of the self-healing plan do not already contain."""
+    known = set(map(_without_timing, shown))
+    return [note for note in report.notes if _without_timing(note) not in known]
+
+
+def _without_timing(line: str) -> str:
+    """Remove a step's countdown, which can advance between the requests for the two reports."""
+    return line.rpartition(IT_WILL)[2].removeprefix(NEXT_STEP)
