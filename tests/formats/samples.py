@@ -61,7 +61,7 @@ from shardctrler.types import (
 )
 from shardkv.hinted_handoff import rows as hinted_rows
 from shardkv.hinted_handoff.writes import DedupId, Hint, KeyHints, sibling_key
-from shardkv.protocol import admin, hinted_handoff, kv, views
+from shardkv.protocol import admin, hinted_handoff, kv, usage, views
 from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, decode_answer, encode
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
@@ -170,6 +170,8 @@ LARGE: tuple[store.Command, ...] = (
 )  # fmt: skip
 TO_KEEP = hinted_handoff.Question(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
 TOLD = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.KEPT, node="n1")
+BALANCE = admin.BalanceReport(1, 1, (admin.Peak("load", "n2", 1520),), ("shards are migrating",))
+SIZES = usage.SizesReply((usage.ShardBytes(3, 70_000, 2**33),))
 ABOUT = hinted_handoff.HintQueueStatus("n1", ("cart/",), keys=3, size=640, age_ms=12_000, damaged=1)
 
 CLUSTER = bytes(range(16))
@@ -647,6 +649,12 @@ def _on_disk() -> dict[str, Sample]:
         "wire: what a node keeps": (
             admin.encode(ABOUT), lambda raw: admin.decode(hinted_handoff.HintQueueStatus, raw),
             ABOUT,
+        ),
+        "wire: balance report": (
+            admin.encode(BALANCE), lambda raw: admin.decode_reply(admin.BalanceReport, raw), BALANCE
+        ),
+        "wire: shard sizes": (
+            admin.encode(SIZES), lambda raw: admin.decode_reply(usage.SizesReply, raw), SIZES
         ),
         "wire: view": (codec.encode_view(VIEW), codec.decode_view, VIEW),
         "disk: configuration that gives a group up": (

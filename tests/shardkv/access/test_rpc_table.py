@@ -27,6 +27,7 @@ access.table         OPERATE  ANSWERED
 access.usage         OPERATE  ANSWERED
 access.version       USER     ANSWERED
 access.who           OPEN     ANSWERED
+admin.balance        USER     DEFERRED
 admin.beat           OPERATE  DEFERRED
 admin.beat2          OPERATE  DEFERRED
 admin.change_members OPERATE  DEFERRED      audited
@@ -82,6 +83,7 @@ shard.pull           OPERATE  DEFERRED      nodes-only
 shard.settled        OPERATE  DEFERRED      nodes-only
 usage.hot            KEYS     DEFERRED
 usage.scan           KEYS     DEFERRED
+usage.sizes          OPERATE  DEFERRED
 verify.ask           OPERATE  DEFERRED
 verify.begin         OPERATE  DEFERRED
 verify.condemn       OPERATE  DEFERRED      audited

@@ -1,8 +1,12 @@
 """Tests that the preview of a configuration change matches its actual result."""
 
+import asyncio
+
 import pytest
 
+from labrpc.transport import Address
 from raft.types import GroupId, NodeId
+from shardctrler.client import ControllerClient
 from shardctrler.commands import Change, Join, Leave, Move, RegisterNode
 from shardctrler.errors import ChangeRefused
 from shardctrler.types import NodeAddresses, ShardId
@@ -10,13 +14,17 @@ from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.configuration import (
     TooFewCopies,
     few_shards_warning,
+    join,
     joined,
     moves,
     preview_config,
     remaining,
 )
+from shardkv.client.clerk import Clerk
+from simulator.cluster import SimCluster
 from tests.support.controller_machine import Controller
 from tests.support.controllers import group
+from tests.support.healing_cluster import play
 
 G1, G2, G3 = GroupId(1), GroupId(2), GroupId(3)
 
@@ -57,6 +65,29 @@ def test_it_refuses_what_the_controller_refuses(
 ) -> None:
     with pytest.raises(ChangeRefused, match=says):
         preview_config(controller.machine.view, change)
+
+
+@pytest.mark.parametrize("gids", [(4,), (5, 4)], ids=["one group", "two groups"])
+def test_a_dry_run_predicts_a_join_after_shards_were_moved(gids: tuple[int, ...]) -> None:
+    """A plain `Join` would also even out groups 1 to 3. Groups 4 and 5 leave, to join again."""
+
+    async def story(cluster: SimCluster, _: Clerk, client: ControllerClient) -> None:
+        await client.leave([GroupId(4), GroupId(5)])
+        for shard in (await client.newest()).config.shards_of(G3)[1:]:
+            await client.move(shard, G1)
+        before = await client.newest()
+        specs = [GroupSpec(gid, tuple(cluster.nodes)) for gid in gids]
+
+        predicted = preview_config(before, joined(before, specs))
+        transport = cluster.network.transport(Address("operator"))
+        deadline = asyncio.get_running_loop().time() + 30
+        await join(client, transport, specs, deadline=deadline, progress=print)
+
+        actual = (await client.newest()).config
+        assert (predicted.number, predicted.shards) == (actual.number, actual.shards)
+        assert {to for _, to in moves(before.config, actual)} == set(gids)
+
+    play(story, "preview", nodes=3, groups=5, replicas=3, nshards=15)
 
 
 def test_what_is_so_already_is_no_error(controller: Controller) -> None:
