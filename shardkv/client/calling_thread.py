@@ -10,7 +10,8 @@ thread makes the *first attempt* of an operation on its own, with three things t
 If one of them is not available, the engine runs the whole operation. If the attempt does not end in
 success or a version mismatch, the engine continues from its outcome (`Operations.resume`), exactly
 as if it had sent the frame itself. Retries, redirects, leader changes, shard moves and their errors
-therefore exist only in the engine.
+therefore exist only in the engine. While the leader is saturated, a get may try a follower first
+(`follower_reads.py`).
 
 Invariants:
 
@@ -47,6 +48,7 @@ from shardkv.client.engine.leader_link import Attempt, LeaderLink
 from shardkv.client.engine.operation import TICK_SECONDS, Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.follower_reads import REPLY_SECONDS, FollowerReads
 from shardkv.client.loop_thread import Inbox
 from shardkv.client.txn.transaction import TransactionPending, Write, written
 from shardkv.consistency import Consistency, allows_hinted_write, reading
@@ -101,6 +103,7 @@ class CallingThread:
         self._tracer, self._contexts = clerk.engine.shared.tracer, clerk.engine.shared.contexts
         self._threads: set[int] = set()  # Threads that are currently in a call.
         self._inbox = Inbox()
+        self._follower_reads = FollowerReads(clerk.engine.network.rng)
         self._loop = asyncio.get_running_loop()
         self._loop_ahead = self._loop.time() - monotonic()  # Sessions use the loop's clock.
         # An operation gets a future of its own only if it reaches the engine.
@@ -275,7 +278,13 @@ class CallingThread:
         try:
             self._threads.add(thread)
             is_crowded = len(self._threads) > THREADS_MAX
-            result = _NOT_SENT if is_crowded else self._attempt(engine, pending, timeout)
+            result = None
+            if is_crowded:
+                result = _NOT_SENT
+            elif self._follower_reads.choices and pending.op is None and pending.marks is None:
+                result, timeout = self._attempt_follower(pending, timeout)
+            if result is None:
+                result = self._attempt(engine, pending, timeout)
             if result is _NOT_SENT:
                 begin = partial(self._begin, engine, pending, timeout, not is_crowded)
             elif type(result) is _Unfinished:
@@ -285,6 +294,30 @@ class CallingThread:
             return self._inbox.run(begin, partial(engine.abandon, pending))
         finally:
             self._threads.discard(thread)
+
+    def _attempt_follower(
+        self, pending: Pending, timeout: float | None
+    ) -> tuple[object, float | None]:
+        """Try a get on a follower, if one is picked for its group.
+
+        Returns:
+            The row, `_NOT_SENT`, or None if the leader must be asked; and the remaining timeout.
+        """
+        seconds, begun = self._engine.seconds(timeout), monotonic()
+        if not seconds >= 4 * REPLY_SECONDS or not (route := self._engine.borrow_route(pending)):
+            return None, timeout
+        link, _ = route
+        if (follower := self._follower_reads.follower(link.gid, begun)) is None:
+            return None, timeout
+        if (connection := self._pool.borrow(follower)) is None:
+            return _NOT_SENT, timeout  # The engine opens a connection after this call.
+        try:
+            assert pending.key is not None
+            row = self._follower_reads.read(connection, link, pending.key, begun)
+        finally:
+            self._pool.give_back(connection)
+            del connection  # The caller may keep an exception, and with it this stack frame.
+        return row, max(seconds - (monotonic() - begun), TICK_SECONDS)
 
     def _attempt(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
         """Send the operation once, and return its result, `_NOT_SENT` or `_Unfinished`."""
@@ -319,6 +352,8 @@ class CallingThread:
             result = reply.results[0]
             if isinstance(result, Row):
                 link.note_marks(batch, reply)
+                if reply.leader is not None:
+                    self._follower_reads.on_saturated(link, leader, begun)
                 return result
             if isinstance(result, Answer) and result.code in _FINAL:
                 engine.return_session(pending)
@@ -362,3 +397,5 @@ class CallingThread:
         """Prepare what the next call to the same shard will borrow."""
         if (leader := engine.lend(ended)) is not None:
             self._pool.grow(leader)
+            for follower in self._follower_reads.followers(monotonic()):
+                self._pool.grow(follower)

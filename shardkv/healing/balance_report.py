@@ -39,7 +39,7 @@ def rebalancing_state(report: BalanceReport) -> str:
         return "disabled"
     if any(n == _MIGRATING or n.startswith(NEXT_STEP) or IT_WILL in n for n in report.notes):
         return "active"
-    if _UNSETTLED in report.notes or _DRAINING in report.notes:
+    if any(n.endswith((_UNSETTLED, _DRAINING, growth.CATCHING_UP)) for n in report.notes):
         return "waiting"
     return "blocked" if report.notes else "idle"
 

@@ -48,6 +48,7 @@ from shardkv.util.text import name_of, named
 
 FULLER: Final = 0.05
 """A full node still receives data unless its disk is this much fuller than the median node's."""
+CATCHING_UP: Final = "replicas move only when all of them have caught up"
 
 
 def next_growth_step(context: PlanningContext) -> CreateGroups | MoveReplica | MoveShards | None:
@@ -134,11 +135,15 @@ def _create_groups(
     return CreateGroups(specs, growth.number) if specs else None
 
 
+def _are_caught_up(context: PlanningContext, growth: GrowthView) -> bool:
+    return all(context.is_caught_up(g) for g in context.view.groups if g.gid in growth.taking_part)
+
+
 def _move_replica(
     context: PlanningContext, growth: GrowthView, layout: Layout
 ) -> MoveReplica | None:
     groups = {group.gid: group for group in context.view.groups if group.gid in growth.taking_part}
-    if not all(context.is_caught_up(group) for group in groups.values()):
+    if not _are_caught_up(context, growth):
         return None
     # A node that has not yet dropped a removed replica cannot get a new one of that group.
     members = {(group.gid, member.node) for group in groups.values() for member in group.members}
@@ -175,6 +180,8 @@ def _report_layout(context: PlanningContext, growth: GrowthView, layout: Layout)
             f"no groups are created while {named(down, 'is', 'are')} down; if that is permanent, "
             f"run `shardkv ctl forget {down[0]}`"
         )
+    elif not _are_caught_up(context, growth):
+        cause = CATCHING_UP
     elif room <= 0:
         cause = f"{growth.shards} shards are too few for more groups"
     elif cordoned:

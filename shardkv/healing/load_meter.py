@@ -14,10 +14,13 @@ from pathlib import Path
 from time import thread_time
 from typing import Final, NamedTuple
 
+from shardkv.healing.leader_placement import FULL
 from shardkv.protocol.admin import GroupWork, Work
 
 WINDOW_SECONDS: Final = 10.0
 """The maximum window over which utilization is averaged."""
+SATURATION_SECONDS: Final = 0.2
+"""How often `SaturationGauge` measures."""
 _SCHEDULED: Final = Path("/proc/thread-self/schedstat")
 _OWN_CGROUPS: Final = Path("/proc/self/cgroup")
 _CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
@@ -92,6 +95,35 @@ class LoadMeter:
                 if count
             ),
         )
+
+
+class SaturationGauge:
+    """Tells within a fraction of a second whether followers should take over reads.
+
+    Waiting for a core does not count, because the followers may be waiting for the same cores.
+
+    Args:
+        spent: Returns the times of the event loop's thread.
+        clock: Returns monotonic time in seconds.
+    """
+
+    def __init__(self, spent: Callable[[], ThreadTimes], clock: Callable[[], float]) -> None:
+        self._spent, self._clock = spent, clock
+        self._measured_at, self._used = clock(), self._used_seconds()
+        self._is_saturated = False
+
+    def is_saturated(self) -> bool:
+        """Return whether the loop was running or throttled for nearly all of the last interval."""
+        seconds = self._clock() - self._measured_at
+        if seconds >= SATURATION_SECONDS:
+            used = self._used_seconds()
+            self._is_saturated = used - self._used >= FULL * seconds
+            self._measured_at, self._used = self._measured_at + seconds, used
+        return self._is_saturated
+
+    def _used_seconds(self) -> float:
+        times = self._spent()
+        return times.computing + times.throttled
 
 
 def _thousandths(share: float) -> int:

@@ -21,6 +21,10 @@ result     [code, fact, ...] | [200, version, value or nil] | [101 to 105]
            | [202, version, value or nil, remaining TTL in ms or nil]
 =========  ===================================================================
 
+A reply names the leader if an operation must be retried there. A successful reply to a single read
+names it if it is saturated, and the client may then read from followers. Clients up to 0.5.0 ignore
+the field in a successful reply.
+
 The type and range of every field are checked on decoding. Invalid data raises `BadFrame`, which
 names the rule that was violated. If only some operations are invalid, the node returns
 `BAD_COMMAND` for those and executes the others (`server/invalid_operations.py`). Otherwise it

@@ -35,6 +35,11 @@ def always() -> bool:
     return True
 
 
+def never() -> bool:
+    """Report that the node is not saturated, for setups that do not measure CPU time."""
+    return False
+
+
 def loop_meter() -> RequestMetrics:
     """Return metrics that use the event loop's clock, the only one that a simulated node has."""
     return RequestMetrics(asyncio.get_running_loop().time)
@@ -47,6 +52,8 @@ class NodeServices:
     meter: RequestMetrics = field(default_factory=loop_meter)
     has_disk_space: Callable[[], bool] = always
     """Returns whether the node has enough free disk space for client writes."""
+    is_saturated: Callable[[], bool] = never
+    """Returns whether the event loop has used nearly all the CPU time that it can get."""
     give_way: Callable[[], object] | None = None
     """See `ReplicatedStateMachine`."""
     now: Callable[[], float] | None = None

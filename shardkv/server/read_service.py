@@ -1,7 +1,7 @@
 """RPC handlers for follower reads, stale reads, listings and counts, for all groups on a node."""
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
@@ -20,6 +20,8 @@ from shardkv.server.reads import ReplicaReads, answer_list
 from shardkv.server.service import INVALID, StoreService
 
 T = TypeVar("T")
+
+_BUSY: Final = encode_read_reply(ReadReply(Status.BUSY))
 
 
 class ReadService:
@@ -85,9 +87,7 @@ class ReadService:
                 sampler.sample(frame.questions, reply.results, server.routing)
             return encode_read_reply(reply)
 
-        return await self._counted(
-            len(frame.questions), answer, encode_read_reply(ReadReply(Status.BUSY))
-        )
+        return await self._counted(len(frame.questions), answer, _BUSY)
 
     async def list_(self, body: bytes) -> bytes:
         """Serve a request for a page of keys."""

@@ -143,6 +143,11 @@ class LeaderLink(Link[Pending]):
         """The leader according to the last response, or None if it is unknown."""
         return self._leader
 
+    @property
+    def members(self) -> Sequence[Address]:
+        """The client addresses of the group's members."""
+        return self._members
+
     def ready_leader(self) -> Address | None:
         """Return the leader, or None if it is unknown or the link is backing off."""
         return self._leader if self._pause is None else None

@@ -11,7 +11,7 @@ import pytest
 from shardctrler.node_states import NodeState
 from shardkv.admin.bootstrap import GroupSpec
 from shardkv.admin.replica_placement import closeness, fatal_failure_domain
-from shardkv.healing.balance_report import balance_report
+from shardkv.healing.balance_report import balance_report, rebalancing_state
 from shardkv.healing.cluster_view import ClusterView, GrowthView, HealPolicy
 from shardkv.healing.planner import plan
 from shardkv.healing.step_types import CreateGroups, MoveReplica
@@ -199,6 +199,9 @@ def test_a_replica_stays_while_another_one_lags() -> None:
 
     assert isinstance(plan(view(100), POLICY).step, MoveReplica)
     assert plan(view(101), POLICY).step is None
+    report = balance_report(view(101), POLICY)
+    assert report.notes[0].endswith("replicas move only when all of them have caught up")
+    assert rebalancing_state(report) == "waiting"
 
 
 @pytest.mark.parametrize(

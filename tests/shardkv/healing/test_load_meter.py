@@ -7,6 +7,7 @@ import pytest
 from shardkv.healing.load_meter import (
     WINDOW_SECONDS,
     LoadMeter,
+    SaturationGauge,
     ThreadTimes,
     current_thread_times,
     machine_id,
@@ -112,3 +113,22 @@ def test_throttled_time_is_read_from_either_cgroup_version(tmp_path, groups, dir
     (tmp_path / directory / "cpu.stat").write_text(stat)
 
     assert throttled_seconds(own, tmp_path) == pytest.approx(2)
+
+
+@pytest.mark.parametrize(
+    ("spent", "is_saturated"),
+    [
+        (ThreadTimes(0.9), True),
+        (ThreadTimes(0.25, waiting=0.7, throttled=0.7), True),
+        (ThreadTimes(0.45, waiting=0.5), False),
+        (ThreadTimes(0.5), False),
+    ],
+)
+def test_saturation_counts_cpu_time_and_throttling(spent: ThreadTimes, is_saturated: bool) -> None:
+    now, times = 0.0, ThreadTimes(0.0)
+    gauge = SaturationGauge(lambda: times, lambda: now)
+    assert not gauge.is_saturated()
+    now, times = 1.0, spent
+    assert gauge.is_saturated() is is_saturated
+    now = 2.0
+    assert not gauge.is_saturated()

@@ -8,9 +8,11 @@ import pytest
 from labrpc.sim.loop import run
 from raft.types import GroupUuid
 from shardctrler.types import Directory, GroupRecord
+from shardkv.protocol.kv import Frame, Get, Leader, Reply
 from shardkv.protocol.migration import SettledReply, SettledRequest
 from shardkv.routing import SlotRouting
 from shardkv.server.group import GroupServer
+from shardkv.server.node_services import NodeServices
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import DONE
 from tests.support.stores import S0, A, Group, configures
@@ -76,3 +78,33 @@ def owner() -> StoreMachine:
     assert group.apply(first) == DONE
     group.machine.be(OURS)
     return group.machine
+
+
+@pytest.mark.parametrize(
+    ("is_saturated", "gets", "leader"),
+    [(True, 1, Leader("n1", "n1:1")), (False, 1, None), (True, 2, None)],
+)
+def test_a_saturated_leader_names_itself_in_the_reply_to_a_single_get(
+    is_saturated: bool, gets: int, leader: Leader | None
+) -> None:
+    group = Group(A)
+    assert group.apply(configures([A] * 4)[0]) == DONE
+
+    async def read() -> None:
+        pass
+
+    async def main() -> Reply:
+        member, store = SimpleNamespace(node="n1"), SimpleNamespace(reader=group.rows)
+        rsm = SimpleNamespace(leads=True, changed=None, read=read, listen_to_time=lambda _: None)
+        server = GroupServer(
+            cast(Any, SimpleNamespace(leader=member, store=store)),
+            cast(Any, rsm),
+            group.machine,
+            cast(Any, SimpleNamespace(address=lambda gid, node: f"{node}:1")),
+            SlotRouting(4),
+            services=NodeServices(is_saturated=lambda: is_saturated),
+        )
+        return await server.answer(Frame(A, 1, (Get(b"key"),) * gets))
+
+    reply = run(main())
+    assert (reply.leader, reply.results) == (leader, ((None, 0),) * gets)

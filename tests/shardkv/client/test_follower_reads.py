@@ -1,0 +1,113 @@
+"""Tests that a blocking client reads from a follower only while the leader is saturated."""
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from labrpc.grpc.transport import GrpcTransport
+from shardkv.client import follower_reads
+from shardkv.protocol.kv import Denied, Leader, Status, decode_reply, encode_reply
+from shardkv.protocol.reads import (
+    READ,
+    ReadFailureReason,
+    ReadFrame,
+    ReadReply,
+    Refusal,
+    ServedRow,
+    decode_read,
+    encode_read_reply,
+)
+from shardkv.types import LOCKED, Row, Version
+from tests.shardkv.client.test_calling_thread import World
+from tests.support.processes import wait_for
+
+pytestmark = pytest.mark.retryable
+
+FROM_FOLLOWER = ServedRow(Row(b"follower", Version(1)), 1)
+
+
+class SaturatedWorld(World):
+    """The leader reports saturation, and the follower's replies show where they come from."""
+
+    def __init__(self) -> None:
+        self.is_saturated = True
+        self.reads: list[ReadFrame] = []
+        self.result: Any = FROM_FOLLOWER
+        super().__init__()
+        self.on_loop(lambda: self.nodes[1].serve(READ, self._read))
+
+    async def _serve(self, node: GrpcTransport, body: bytes) -> bytes:
+        reply = decode_reply(await super()._serve(node, body))
+        if reply.status is Status.ANSWERED:
+            reply = reply._replace(leader=Leader("a", node.address) if self.is_saturated else None)
+        return encode_reply(reply)
+
+    async def _read(self, body: bytes) -> bytes:
+        self.reads.append(decode_read(body))
+        if self.result is None:
+            await asyncio.Event().wait()
+        return encode_read_reply(ReadReply(Status.ANSWERED, results=(self.result,)))
+
+    def until_served_by(self, member: bytes) -> None:
+        wait_for(lambda: self.kv.get("key") == member, f"a get from the {member!r}", pause=0)
+
+
+@pytest.fixture
+def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[SaturatedWorld]:
+    monkeypatch.setattr(follower_reads, "SPREAD_SECONDS", 0.02)
+    monkeypatch.setattr(follower_reads, "PAUSE_SECONDS", 600.0)
+    monkeypatch.setattr(follower_reads, "REPLY_SECONDS", 60.0)
+    made = SaturatedWorld()
+    with made.kv:
+        made.warm()
+        made.kv.put("key", "leader")
+        yield made
+
+
+def test_gets_use_both_members_until_the_saturation_ends(world: SaturatedWorld) -> None:
+    world.until_served_by(b"follower")
+    assert not any(frame.stale for frame in world.reads)
+    world.is_saturated = False
+    world.until_served_by(b"leader")
+    wait_for(lambda: world.kv.get("key") and not choices(world), "the choice to expire", pause=0)
+    assert {world.kv.get("key") for _ in range(200)} == {b"leader"}
+
+
+def choices(world: SaturatedWorld) -> Any:
+    return world.kv._calling_thread()._follower_reads.choices
+
+
+def stay_on_follower(world: SaturatedWorld) -> None:
+    world.until_served_by(b"follower")
+    choices(world)[1] = follower_reads._Choice(world.nodes[1].address, float("inf"))
+
+
+def test_writes_sessions_and_short_timeouts_stay_with_the_leader(world: SaturatedWorld) -> None:
+    stay_on_follower(world)
+    before = len(world.reads)
+    world.kv.put("other", "value")
+    assert world.kv.get("key", session=world.kv.session()) == b"leader"
+    assert world.kv.get("key", timeout=0.9) == b"leader"
+    assert len(world.reads) == before
+
+
+@pytest.mark.parametrize(
+    ("result", "is_follower_at_fault"),
+    [
+        (LOCKED, False),
+        (Denied("no"), False),
+        (Refusal(ReadFailureReason.UNCONFIRMED), True),
+        pytest.param(None, True, id="no reply"),
+    ],
+)
+def test_the_leader_decides_whatever_a_follower_does_not_serve(
+    world: SaturatedWorld, monkeypatch: pytest.MonkeyPatch, result: Any, is_follower_at_fault: bool
+) -> None:
+    stay_on_follower(world)
+    if result is None:
+        monkeypatch.setattr(follower_reads, "REPLY_SECONDS", 0.05)
+    before, world.result = len(world.reads), result
+    assert [world.kv.get("key") for _ in range(5)] == [b"leader"] * 5
+    assert len(world.reads) - before == (1 if is_follower_at_fault else 5)
