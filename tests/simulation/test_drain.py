@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from math import inf
 from random import Random
 from typing import Any
 
@@ -503,7 +504,7 @@ def test_a_node_that_an_older_release_drained_is_migrated(monkeypatch: pytest.Mo
         await scene.reaches(n5=DRAINED)
 
     monkeypatch.setattr(Healer, "_record_states", records_nothing)
-    play(story, "abcaa", migrated=False)
+    play(story, "abcaa", replace(HEALING, new_seconds=inf), migrated=False)  # no new groups
 
 
 @pytest.mark.parametrize("seed", some(range(12)))

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from math import inf
 
 from labrpc.sim.chance import Chance
 from labrpc.sim.loop import run
@@ -74,7 +75,7 @@ def test_a_zone_that_was_given_up_gets_its_copies_back() -> None:
 
         await until(lambda: zones_of(cluster) == {"abc"}, 30, "each group is in all zones")
 
-    play(story, "abcab", replace(POLICY, grace_seconds=5.0))
+    play(story, "abcab", replace(POLICY, grace_seconds=5.0, new_seconds=inf))  # no new groups
 
 
 def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
