@@ -48,11 +48,12 @@ $(VENV)/pyvenv.cfg:
 
 # The stamp is written last, so an interrupted installation is repeated. pip writes no bytecode for an
 # editable installation; without it, every start with PYTHONDONTWRITEBYTECODE set would compile the sources.
+# Where lupa has no wheel, it compiles seven Lua runtimes; setuptools.cfg spreads them over the cores.
 $(STAMP): pyproject.toml constraints.txt | $(VENV)/pyvenv.cfg
 	@echo "installing shardkv and its dependencies into $(VENV); this takes about 30 seconds"
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[fast,labs]' || { \
-		echo 'If plyvel failed to build: it has wheels only for Python 3.11 and 3.12 on Linux x86-64, and' \
-			'otherwise needs a C++ compiler and LevelDB. On Debian, run: apt-get install g++ python3-dev libleveldb-dev' >&2; exit 1; }
+	@printf '[build_ext]\nparallel = %s\n' "$$(getconf _NPROCESSORS_ONLN)" > $(VENV)/setuptools.cfg
+	DIST_EXTRA_CONFIG='$(abspath $(VENV))/setuptools.cfg' \
+		$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[fast,labs]'
 	@$(BIN)/python -m compileall -q raft labrpc shardctrler shardkv
 	@touch $@
 
@@ -271,10 +272,10 @@ docs-serve: docs  ## build the documentation site and serve it at http://127.0.0
 
 .PHONY: constraints lint-workflows
 # What is installed in addition to the dependencies in pyproject.toml. The last line lists what pip
-# needs to build shardkv in editable or compiled form, and plyvel from source.
+# needs to build shardkv in editable or compiled form, and plyvel and lupa from source.
 RESOLVER := 'uv>=0.9'
-EXTRA_REQUIREMENTS = $(FRAMES) $(QUEUES) $(CHANNELS) $(DEPLOY_TOOLS) $(COVERAGE_LIBRARY) $(RESOLVER) \
-	editables setuptools wheel
+EXTRA_REQUIREMENTS = $(FRAMES) $(QUEUES) $(CHANNELS) $(DEPLOY_TOOLS) $(COVERAGE_LIBRARY) $(RESOLVER) $(DIST_TOOLS) \
+	cython editables setuptools wheel
 UPGRADE ?= --upgrade
 
 # uv resolves for all supported Python versions at once. This target does not depend on $(STAMP), which
@@ -339,6 +340,19 @@ ci-fast: $(FAST_STAMP)  ## check that the compiled build behaves like the source
 
 ci-fast-again: $(FAST_STAMP)  ## like `test-again`, after `ci-fast`
 	$(TESTED_FAST) $(RETRY)
+
+# The compiled wheel fits one Python version, chosen as for `make fast`. Each requested interpreter has its
+# own environment for the tools, so `make dist PYTHON=python3.14` adds a wheel to those in $(DIST).
+.PHONY: dist
+DIST ?= dist
+DIST_TOOLS := 'build>=1.2' 'auditwheel>=6.8' 'pip>=25.3'
+DIST_VENV := $(VENV)/dist$(if $(PYTHON),-$(subst /,-,$(PYTHON)))
+$(DIST_VENV)/pyvenv.cfg:
+	@$(CREATE_VENV) --python '$(PYTHON)' --headers $(DIST_VENV)
+
+dist: | $(DIST_VENV)/pyvenv.cfg  ## build the sdist, the client wheel and a compiled wheel of HEAD into dist/, and check each (needs a C compiler)
+	$(DIST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check $(DIST_TOOLS)
+	$(DIST_VENV)/bin/python build_dist.py '$(DIST)'
 
 # Options for `python -m bench`, such as BENCH='--rows p32 --rounds 2'; BENCH=--help lists them.
 BENCH ?=

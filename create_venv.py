@@ -1,8 +1,8 @@
 """Create a virtual environment with the fastest suitable Python on this machine.
 
 Two builds of one Python version can differ in speed by half, and their build flags do not reliably
-tell which is faster, so this script measures them. It prefers interpreters for which every
-dependency has a wheel, and considers the others only if there is none.
+tell which is faster, so this script measures them. An interpreter for which plyvel has no wheel
+is suitable only if this machine can compile plyvel, which is checked before anything is installed.
 
 The Makefile runs this script with whatever `python3` it finds, so it must work on Python 3.6.
 """
@@ -11,6 +11,7 @@ import argparse
 import json
 import os
 import re
+import shlex
 import statistics
 import subprocess
 import sys
@@ -21,7 +22,9 @@ from typing import NamedTuple
 
 OLDEST_SUPPORTED = (3, 11)
 NEWEST_WITH_WHEELS = (3, 12)  # plyvel publishes no wheels for later versions.
-NEWEST_TESTED = (3, 13)
+# Later versions also compile lupa, and NumPy for the release tests, which takes minutes.
+NEWEST_PREFERRED = (3, 14)
+NEWEST_TESTED = (3, 15)
 SYSTEM_DIRECTORIES = ("/usr/bin", "/usr/local/bin")
 INSPECT_SECONDS_MAX = 30
 ROUNDS = 41
@@ -46,6 +49,12 @@ print(json.dumps({
     "platform": sysconfig.get_config_var("MULTIARCH") or sysconfig.get_platform(),
     "missing_modules": [m for m in ("venv", "ensurepip", "ssl", "zlib") if not importable(m)],
     "has_headers": os.path.isfile(os.path.join(sysconfig.get_path("include"), "Python.h")),
+    "free_threaded": bool(sysconfig.get_config_var("Py_GIL_DISABLED")),
+    "compiler": " ".join([
+        os.environ.get("CXX") or sysconfig.get_config_var("CXX") or "c++",
+        sysconfig.get_config_var("CFLAGS") or "",
+        *(os.environ.get(name, "") for name in ("CFLAGS", "CXXFLAGS", "CPPFLAGS")),
+    ]),
 }))
 """
 
@@ -79,6 +88,9 @@ class Python(NamedTuple):
     platform: str
     missing_modules: "Sequence[str]"
     has_headers: bool
+    free_threaded: bool
+    compiler: str
+    """The command with which pip would compile C++ for this interpreter."""
 
     def __str__(self) -> str:
         return f"{self.path} (Python {'.'.join(map(str, self.version))})"
@@ -88,6 +100,37 @@ class Python(NamedTuple):
         """Whether the dependencies install without a compiler."""
         on_x86_64_linux = self.platform in ("x86_64-linux-gnu", "linux-x86_64")
         return on_x86_64_linux and self.version[:2] <= NEWEST_WITH_WHEELS
+
+    @property
+    def is_tested(self) -> bool:
+        return self.version[:2] <= NEWEST_TESTED and not self.free_threaded
+
+    def missing_packages(self) -> "list[str]":
+        """Return the Debian packages that this machine lacks to compile plyvel."""
+        has_compiler = self._preprocesses("")
+        if has_compiler:
+            has_leveldb = self._preprocesses("#include <leveldb/c.h>\n")
+        else:
+            has_leveldb = os.access("/usr/include/leveldb/c.h", os.R_OK)
+        present = {
+            "g++": has_compiler,
+            "python3-dev": self.has_headers,
+            "libleveldb-dev": has_leveldb,
+        }
+        return [package for package, found in present.items() if not found]
+
+    def _preprocesses(self, source: str) -> bool:
+        try:
+            done = subprocess.run(
+                [*shlex.split(self.compiler), "-E", "-x", "c++", "-"],
+                input=source.encode(),
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                check=False,
+            )
+        except (FileNotFoundError, PermissionError):
+            return False
+        return done.returncode == 0
 
     def problem(self, needs_headers: bool) -> "str | None":
         """Return why shardkv cannot be installed with this interpreter, or None if it can."""
@@ -99,6 +142,12 @@ class Python(NamedTuple):
             venv_only = set(self.missing_modules) <= {"venv", "ensurepip"}
             hint = "; on Debian: apt-get install python3-venv" if venv_only else ""
             return f"cannot import {', '.join(self.missing_modules)}{hint}"
+        missing = [] if self.has_wheels else self.missing_packages()
+        if missing:
+            return (
+                "has no wheel of plyvel and cannot compile it; on Debian: "
+                f"apt-get install {' '.join(missing)}"
+            )
         if needs_headers and not self.has_headers:
             return "has no C headers; on Debian: apt-get install python3-dev"
         return None
@@ -123,11 +172,9 @@ def main(arguments: "Sequence[str] | None" = None) -> None:
         sys.exit(str(error))
     print(f"Creating {options.directory} with {python}, {reason}.", flush=True)
     if not python.has_wheels:
-        print(
-            "plyvel has no wheel for this Python, so pip will compile it; on Debian that needs: "
-            "apt-get install g++ python3-dev libleveldb-dev",
-            flush=True,
-        )
+        slow = python.version[:2] > NEWEST_PREFERRED
+        compiled = "plyvel and lupa, which takes a few minutes" if slow else "plyvel"
+        print(f"The first installation with this Python compiles {compiled}.", flush=True)
     sys.exit(subprocess.call([python.path, "-m", "venv", options.directory]))
 
 
@@ -136,26 +183,25 @@ def requested(command: str, needs_headers: bool) -> Python:
     python = inspect(command)
     problem = python.problem(needs_headers)
     if problem:
-        raise Unusable(f"{python} {problem}. Leave PYTHON unset to let make choose another.")
+        raise Unusable(f"{python} {problem}\nOr leave PYTHON unset to let make choose another.")
     return python
 
 
 def choose(pythons: "Sequence[Python]", needs_headers: bool) -> "tuple[Python, str]":
     """Return the fastest suitable interpreter and the reason for the choice."""
-    usable = [python for python in pythons if not python.problem(needs_headers)]
+    problems = [(python, python.problem(needs_headers)) for python in pythons]
+    usable = [python for python, problem in problems if not problem]
     if not usable:
         lines = [
-            "No suitable Python was found. Install Python 3.11 or newer, or name one with "
-            "`make PYTHON=/path/to/python`.",
-            *(f"  {python} {python.problem(needs_headers)}" for python in pythons),
+            "No suitable Python was found. Fix one of the problems below, install Python 3.11 or "
+            "newer, or name one with `make PYTHON=/path/to/python`.",
+            *(f"  {python} {problem}" for python, problem in problems),
         ]
         raise Unusable("\n".join(lines))
-    buildable = [python for python in usable if python.has_headers] or usable
-    candidates = (
-        [python for python in usable if python.has_wheels]
-        or [python for python in buildable if python.version[:2] <= NEWEST_TESTED]
-        or buildable
-    )
+    tested = [python for python in usable if python.is_tested]
+    preferred = [python for python in tested if python.version[:2] <= NEWEST_PREFERRED]
+    # The first candidate wins a tie, so dependencies are compiled only for a gain in speed.
+    candidates = sorted(preferred or tested or usable, key=lambda python: not python.has_wheels)
     if len(candidates) == 1:
         return candidates[0], "the only suitable Python here"
     winner = candidates[fastest(measure(candidates))]

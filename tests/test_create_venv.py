@@ -1,6 +1,7 @@
 """Tests for how `make` chooses a Python interpreter."""
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -15,7 +16,9 @@ ROOT = Path(__file__).parents[1]
 
 
 def python(path: str, minor: int = 11, **changes: Any) -> Python:
-    return Python(path, (3, minor, 0), "CPython", "x86_64-linux-gnu", [], True)._replace(**changes)
+    """Describe an interpreter. By default its compiler is `true`, which finds every header."""
+    usual = Python(path, (3, minor, 0), "CPython", "x86_64-linux-gnu", [], True, False, "true")
+    return usual._replace(**changes)
 
 
 def script(path: Path, body: str) -> Path:
@@ -34,9 +37,17 @@ ARM = "aarch64-linux-gnu"
         pytest.param(python("a", 10), python("b", 13), id="too old"),
         pytest.param(python("a", implementation="PyPy"), python("b"), id="not CPython"),
         pytest.param(python("a", missing_modules=["ensurepip"]), python("b", 13), id="no pip"),
-        pytest.param(python("a", 13), python("b", 12, has_headers=False), id="no wheels"),
-        pytest.param(python("a", platform="x86_64-linux-musl"), python("b"), id="musl"),
-        pytest.param(python("a", 14), python("b", 13), id="untested version"),
+        pytest.param(
+            python("a", 13, compiler="absent-compiler"),
+            python("b", 12, has_headers=False, compiler="absent-compiler"),
+            id="no wheels and no compiler",
+        ),
+        pytest.param(
+            python("a", platform="x86_64-linux-musl", has_headers=False), python("b"), id="musl"
+        ),
+        pytest.param(python("a", 16), python("b", 15), id="untested version"),
+        pytest.param(python("a", 15), python("b", 14), id="slow to install"),
+        pytest.param(python("a", 14, free_threaded=True), python("b", 14), id="free-threaded"),
         pytest.param(
             python("a", platform=ARM, has_headers=False),
             python("b", 13, platform=ARM),
@@ -86,6 +97,43 @@ def test_the_faster_interpreter_wins_although_it_is_found_later(tmp_path: Path) 
 
     assert winner.path == sys.executable
     assert "fastest of 2" in reason
+
+
+@pytest.mark.parametrize(("seconds", "expected"), [("1.0", "newer"), ("1.9", "older")])
+def test_an_interpreter_without_wheels_wins_only_if_it_is_clearly_faster(
+    tmp_path: Path, seconds: str, expected: str
+) -> None:
+    newer = script(tmp_path / "newer", f"while read line; do echo {seconds}; done")
+    older = script(tmp_path / "older", "while read line; do echo 2.0; done")
+
+    winner, _ = choose([python(str(newer), 14), python(str(older), 11)], needs_headers=False)
+
+    assert Path(winner.path).name == expected
+
+
+@pytest.mark.skipif(shutil.which("g++") is None, reason="g++ is not installed")
+def test_the_compiler_is_asked_for_the_leveldb_headers(tmp_path: Path) -> None:
+    newer = python("a", 14, compiler=f"g++ -nostdinc -I '{tmp_path}'")
+
+    assert newer.missing_packages() == ["libleveldb-dev"]
+    assert newer._replace(has_headers=False).missing_packages() == ["python3-dev", "libleveldb-dev"]
+
+    (tmp_path / "leveldb").mkdir()
+    (tmp_path / "leveldb/c.h").touch()
+
+    assert newer.problem(needs_headers=False) is None
+
+
+def test_missing_build_tools_are_reported_before_anything_is_created(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(create_venv, "NEWEST_WITH_WHEELS", (3, 10))
+    monkeypatch.setenv("CXX", "absent-compiler")
+
+    with pytest.raises(SystemExit, match=r"(?m)apt-get install g\+\+( [\w-]+)*$"):
+        create_venv.main(["--python", sys.executable, str(tmp_path / "venv")])
+
+    assert not (tmp_path / "venv").exists()
 
 
 def test_discovery_skips_broken_commands_and_duplicates(tmp_path: Path) -> None:

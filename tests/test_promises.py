@@ -4,6 +4,7 @@ These tests do not depend on the wording of a page. `tests/processes/test_readme
 `tests/processes/test_documented_procedures.py` run the documented commands.
 """
 
+import json
 import re
 import tomllib
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Final
 
 import pytest
 
+import create_venv
 from bench import report
 from shardctrler.machine import GROUPS_MAX
 from shardkv import limits
@@ -48,12 +50,16 @@ def numbers(text: str) -> list[str]:
 
 def test_the_readme_has_the_limits_versions_and_license_of_the_code() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    tried = re.search(r"for version in ([\d. ]+);", (ROOT / ".ci" / "pythons").read_text())
+    tried = re.search(r'(?m)^supported="([\d. ]+)"$', (ROOT / ".ci" / "pythons").read_text())
     assert tried
     versions = tried[1].split()
     sizes = [f"{limits.KEY_BYTES_MAX:,}", f"{limits.VALUE_BYTES_MAX // limits.MIB} MiB"]
 
     assert project["requires-python"] == f">={versions[0]}"
+    for path in ("pyproject.toml", "client/pyproject.toml"):
+        assert re.findall(r"Python :: (3\.\d+)", (ROOT / path).read_text()) == versions
+    assert f"python: {json.dumps(versions)}" in (ROOT / ".github/workflows/dist.yml").read_text()
+    assert "{}.{}".format(*create_venv.NEWEST_TESTED) == versions[-1]
     assert {*sizes, *versions} <= set(numbers(README))
     assert "MIT" in README and (ROOT / "LICENSE").read_text().startswith("MIT License")
 

@@ -22,8 +22,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          # .ci/pythons tests the versions that `make` did not choose for .venv.
+          # .ci/pythons tests the versions other than that of .venv.
           python-version: |
+            3.15
+            3.14
             3.13
             3.12
             3.11
@@ -34,5 +36,5 @@ jobs:
       # As root, .ci/run also installs the system packages that it needs.
       - name: make release-check
         run: >-
-          sudo env CI=true PATH="$PATH" PYTHON=python3.11 CHROMIUM="$(command -v google-chrome)"
+          sudo env CI=true PATH="$PATH" PYTHON=python3.11 PYTHONS=all CHROMIUM="$(command -v google-chrome)"
           make release-check

@@ -17,6 +17,10 @@ jobs:
   verify:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.15"]  # The oldest and the newest supported version.
     steps:
       - uses: actions/checkout@v5
         with:
@@ -24,9 +28,9 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
           cache: pip
           cache-dependency-path: constraints.txt
-      - name: Install Redis, which the gateway is compared with
-        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server
-      - run: make verify PYTHON=python3.11
+      - name: Install Redis, which the gateway is compared with, and LevelDB's headers for plyvel
+        run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server libleveldb-dev
+      - run: make verify PYTHON=python${{ matrix.python }}

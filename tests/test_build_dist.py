@@ -1,0 +1,68 @@
+"""Tests for the safeguards of `make dist`. The whole command is a part of `.ci/run`."""
+
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+import build_dist
+from build_dist import DistError, check_sdist_contents, export_commit, run
+
+
+def test_only_committed_content_is_exported(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    repository = tmp_path / "repository"
+    repository.mkdir()
+    (repository / "module.py").write_text("committed")
+    identity = ("-c", "user.name=test", "-c", "user.email=test@example.com")
+    for command in ("init", "add module.py", "commit --no-gpg-sign --message first"):
+        subprocess.run(["git", *identity, *command.split()], cwd=repository, check=True)
+    (repository / "module.py").write_text("edited")
+    (repository / "node.key").write_text("private")
+
+    source = export_commit(repository, tmp_path)
+
+    assert {file.name: file.read_text() for file in source.iterdir()} == {"module.py": "committed"}
+    assert "without the uncommitted changes" in capsys.readouterr().out
+
+
+def test_an_sdist_with_a_foreign_or_large_file_is_rejected(tmp_path: Path) -> None:
+    source, sdist = tmp_path / "source", tmp_path / "shardkv-1.tar.gz"
+    source.mkdir()
+    (source / "small").touch()
+    (source / "large").write_bytes(bytes(build_dist.FILE_BYTES_MAX + 1))
+    with tarfile.open(sdist, "w:gz") as archive:
+        archive.add(source / "large", "shardkv-1/large")
+        for name in ("small", "PKG-INFO", "node.key"):
+            archive.add(source / "small", f"shardkv-1/{name}")
+
+    with pytest.raises(
+        DistError, match=r"rejected: large is larger than 1 MiB; node\.key is not in the commit\."
+    ):
+        check_sdist_contents(sdist, source)
+
+
+def test_an_interpreted_module_fails_the_check_of_the_compiled_wheel(tmp_path: Path) -> None:
+    hook = tmp_path / "hatch_build.py"
+    hook.write_text('COMPILED = ("json/decoder.py",)')
+
+    with pytest.raises(DistError, match=r"decoder\.py is not compiled"):
+        run(sys.executable, "-I", "-c", build_dist.CHECK_COMPILED, hook, cwd=tmp_path)
+
+
+def test_the_callers_environment_cannot_select_other_code_or_another_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = {"PYTHONPATH", "SHARDKV_ENDPOINTS", build_dist.COMPILE_SWITCH}
+    for name in names:
+        monkeypatch.setenv(name, "1")
+
+    def inherited(compiled: bool) -> set[str]:
+        lines = run("env", cwd=tmp_path, compiled=compiled).splitlines()
+        return names & {line.partition("=")[0] for line in lines}
+
+    assert inherited(compiled=False) == set()
+    assert inherited(compiled=True) == {build_dist.COMPILE_SWITCH}
