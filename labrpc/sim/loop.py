@@ -299,9 +299,16 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._ready.append(handle)
         return handle
 
-    def _call_soon(self, callback: Any, args: Any, context: Context | None) -> asyncio.Handle:
-        # `call_soon_threadsafe` uses this too
-        return self.call_soon(callback, *args, context=context)
+    def call_soon_threadsafe(  # type: ignore[override]
+        self, *call: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        """Schedule a callback like `call_soon`. asyncio finalizes async generators through this.
+
+        Since Python 3.14 the base class queues its own kind of handle, which this loop cannot run.
+        """
+        if self.is_closed():
+            raise RuntimeError("Event loop is closed")
+        return self.call_soon(*call, context=context)
 
     # Operations that a simulation forbids
 

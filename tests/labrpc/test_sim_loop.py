@@ -3,7 +3,7 @@
 import asyncio
 import json
 import weakref
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from random import Random
 
 import msgpack
@@ -314,3 +314,21 @@ def test_a_finished_run_frees_the_objects_of_its_pending_timers() -> None:
         return weakref.ref(Node())
 
     assert run(main())() is None
+
+
+def test_an_abandoned_async_generator_is_finalized() -> None:
+    finalized: list[bool] = []
+
+    async def numbers() -> AsyncIterator[int]:
+        try:
+            yield 1
+        finally:
+            finalized.append(True)
+
+    async def main() -> None:
+        await anext(numbers())
+        await asyncio.sleep(1.0)
+
+    run(main())
+
+    assert finalized == [True]
