@@ -4,6 +4,7 @@ Every command that creates or runs nodes calls this before it creates anything, 
 report the same errors, using the path that the user gave.
 """
 
+import errno
 import os
 import shutil
 from collections.abc import Iterator
@@ -28,12 +29,12 @@ def check(place: Path, *, new: bool) -> None:
             Nothing was changed.
     """
     with unusable(place):
-        if place.is_symlink() and not place.exists():
+        if place.is_symlink() and not path_exists(place):
             raise DataUnusable(
                 f"{place}: is a symbolic link to {place.readlink()}, which does not exist"
             )
         above = place
-        while not above.exists():
+        while not path_exists(above):
             above = above.absolute().parent
         if not above.is_dir():
             what = "is a file" if above == place else f"{above} is a file"
@@ -54,6 +55,20 @@ def check(place: Path, *, new: bool) -> None:
                 f"{place}: only {free} bytes of disk space are free, but opening the databases "
                 f"requires {OPENING_BYTES}"
             )
+
+
+def path_exists(path: Path) -> bool:
+    """Return whether `path` exists, or raise `OSError` if that cannot be determined.
+
+    Since Python 3.14, `Path.exists` returns False for every error, including a denied permission.
+    """
+    try:
+        path.stat()
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            return False
+        raise
+    return True
 
 
 @contextmanager

@@ -87,7 +87,8 @@ def exists(directory: Path) -> bool:
         DataUnusable: The directory cannot be read.
     """
     try:
-        return (directory / SETTINGS_FILE).exists() or (directory / LOG_DATABASE).exists()
+        names = (SETTINGS_FILE, LOG_DATABASE)
+        return any(location_check.path_exists(directory / name) for name in names)
     except OSError as error:
         whose = (
             "; run this command as the user that created the directory"

@@ -330,6 +330,10 @@ class TransactionRunner:
                 while self._tasks or self.runs:
                     ends: list[asyncio.Future[None]] = [run.end() for run in self.runs]
                     ends += [asyncio.shield(task) for task in self._tasks]
+                    # A callback removes each finished task from `_tasks`. Since Python 3.12,
+                    # `gather` does not yield to the event loop if all of its futures are done.
+                    if all(end.done() for end in ends):
+                        await asyncio.sleep(0)
                     await asyncio.gather(*ends, return_exceptions=True)
                     self._forget_all()
         for run in list(self.runs):
