@@ -264,6 +264,8 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     def close(self) -> None:
         """Close the loop and discard its pending timers, as the base class does with its own."""
+        if not self.is_closed():
+            self.finalize_generators()
         super().close()
         self._timers.clear()
 
@@ -386,6 +388,18 @@ class VirtualLoop(base_events.BaseEventLoop):
                 f"at {self._now:.6f} s: {describe_failure(message, cause)}{more}"
             ) from cause
 
+    def finalize_generators(self) -> None:
+        """Finish closing the async generators that were abandoned at the very end of a run.
+
+        asyncio closes each in a new task, and closing one can abandon the next. Since Python 3.13,
+        discarding such a task before it starts emits a "never awaited" warning.
+        """
+        while not self.is_running() and (
+            any(handle.call[:1] == (self.create_task,) for handle in self._ready)
+            or any(_closes_generator(task) for task in asyncio.all_tasks(self))
+        ):
+            self._cancel_the_rest()
+
     def _cancel_the_rest(self) -> None:
         for process in list(self._held_back):
             self.resume(process)  # otherwise its tasks would never see the cancellation
@@ -423,6 +437,7 @@ def run(main: Coroutine[Any, Any, T], *, seed: Seed | None = None) -> T:
         result = loop.complete(main)
         del main
         gc.collect()  # a task that failed in a reference cycle reports only when collected
+        loop.finalize_generators()
         loop.raise_failure()
         return result
     except BaseException as error:
@@ -435,6 +450,10 @@ def run(main: Coroutine[Any, Any, T], *, seed: Seed | None = None) -> T:
         gc.collect()  # free what the timers referred to; the next run would freeze it
         gc.set_threshold(*usual)
         gc.unfreeze()
+
+
+def _closes_generator(task: "asyncio.Task[Any]") -> bool:
+    return type(task.get_coro()).__name__ == "async_generator_athrow"
 
 
 def add_failure_notes(

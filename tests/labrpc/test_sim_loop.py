@@ -316,19 +316,21 @@ def test_a_finished_run_frees_the_objects_of_its_pending_timers() -> None:
     assert run(main())() is None
 
 
-def test_an_abandoned_async_generator_is_finalized() -> None:
-    finalized: list[bool] = []
+def test_nested_async_generators_abandoned_at_the_end_of_a_run_are_finalized() -> None:
+    finalized: list[int] = []
 
-    async def numbers() -> AsyncIterator[int]:
+    async def nested(depth: int) -> AsyncIterator[int]:
         try:
-            yield 1
+            if depth:
+                async for number in nested(depth - 1):
+                    yield number
+            yield depth
         finally:
-            finalized.append(True)
+            finalized.append(depth)
 
     async def main() -> None:
-        await anext(numbers())
-        await asyncio.sleep(1.0)
+        await anext(nested(5))
 
     run(main())
 
-    assert finalized == [True]
+    assert sorted(finalized) == [0, 1, 2, 3, 4, 5]
