@@ -72,9 +72,9 @@ def wait_for_groups(release: Release, count: int) -> None:
 
 
 @contextmanager
-def checked_load(release: Release) -> Iterator[None]:
+def checked_load(release: Release, ports: tuple[int, ...] = (7400,)) -> Iterator[None]:
     """Write and read during the block. No operation may fail, and no write may be lost."""
-    seeds = ",".join(f"shardkv-{ordinal}.{DOMAIN}:7400" for ordinal in range(3))
+    seeds = ",".join(f"shardkv-{n}.{DOMAIN}:{port}" for port in ports for n in range(3))
     client = release.start_client(sys.executable, "-c", LOAD, seeds)
     assert client.stdout is not None and client.stdout.readline() == b"begun\n"
     yield
@@ -154,7 +154,7 @@ def test_pods_restart_with_new_and_with_reused_addresses(release: Release) -> No
 def test_a_rolling_update_changes_the_ports_and_a_rollback_reverts_them(release: Release) -> None:
     install(release, values(preStopSeconds=1))
 
-    with checked_load(release):
+    with checked_load(release, ports=(7400, 7500)):
         release.upgrade(values(ports={"client": 7500, "peer": 7501, "http": 7502}))
         assert f"shardkv-0.{DOMAIN}:7500" in release.shardkv("status", "--json")
         release.rollback(1)
