@@ -346,13 +346,13 @@ ci-fast-again: $(FAST_STAMP)  ## like `test-again`, after `ci-fast`
 .PHONY: dist
 DIST ?= dist
 DIST_TOOLS := 'build>=1.2' 'auditwheel>=6.8' 'pip>=25.3'
-DIST_VENV := $(VENV)/dist$(if $(PYTHON),-$(subst /,-,$(PYTHON)))
-$(DIST_VENV)/pyvenv.cfg:
-	@$(CREATE_VENV) --python '$(PYTHON)' --headers $(DIST_VENV)
+DIST_VENV := dist$(if $(PYTHON),-$(subst /,-,$(PYTHON)))
+$(VENV)/$(DIST_VENV)/pyvenv.cfg:
+	@$(CREATE_VENV) --python '$(PYTHON)' --headers $(VENV)/$(DIST_VENV)
 
-dist: | $(DIST_VENV)/pyvenv.cfg  ## build the sdist, the client wheel and a compiled wheel of HEAD into dist/, and check each (needs a C compiler)
-	$(DIST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check $(DIST_TOOLS)
-	$(DIST_VENV)/bin/python build_dist.py '$(DIST)'
+dist: | $(VENV)/$(DIST_VENV)/pyvenv.cfg  ## build the sdist, the client wheel and a compiled wheel of HEAD into dist/, and check each (needs a C compiler)
+	$(VENV)/$(DIST_VENV)/bin/python -m pip install --quiet --disable-pip-version-check $(DIST_TOOLS)
+	$(VENV)/$(DIST_VENV)/bin/python build_dist.py '$(DIST)'
 
 # Options for `python -m bench`, such as BENCH='--rows p32 --rounds 2'; BENCH=--help lists them.
 BENCH ?=
