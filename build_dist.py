@@ -41,15 +41,15 @@ with shardkv.open("store") as kv:
 """
 
 CHECK_COMPILED: Final = """
-import ast, importlib, pathlib, sys
+import ast, importlib.util, pathlib, sys
 
 (modules,) = (
     ast.literal_eval(node.value)
     for node in ast.parse(pathlib.Path(sys.argv[1]).read_text()).body
     if isinstance(node, ast.Assign) and node.targets[0].id == "COMPILED"
 )
-for path in modules:
-    file = importlib.import_module(path.removesuffix(".py").replace("/", ".")).__file__
+for path in modules:  # Not imported, because the tracing module needs the `otel` extra.
+    file = importlib.util.find_spec(path.removesuffix(".py").replace("/", ".")).origin
     assert file.startswith(sys.prefix) and file.endswith(".so"), f"{file} is not compiled"
 print(len(modules), "modules are compiled")
 """
