@@ -105,7 +105,7 @@ def build(source: Path, work: Path) -> tuple[Path, Path, Path]:
     """
     print("Building the client wheel.", flush=True)
     run(sys.executable, "-m", "build", "--outdir", "client", source / "client", cwd=work)
-    print("Building the sdist and the compiled wheel; this takes about two minutes.", flush=True)
+    print("Building the sdist and the compiled wheel; this takes a few minutes.", flush=True)
     run(sys.executable, "-m", "build", "--outdir", "full", source, cwd=work, compiled=True)
     (client,) = work.glob("client/*.whl")
     (sdist,) = work.glob("full/*.tar.gz")
