@@ -313,14 +313,14 @@ FAST_PYTHON ?= $(PYTHON)
 # still come from this checkout.
 ON_FAST := PYTHONSAFEPATH=1 $(FAST)/bin/python
 
-fast: $(FAST_STAMP)  ## compile the hot path for 1.1 to 1.5 times the throughput (needs a C compiler; two minutes)
+fast: $(FAST_STAMP)  ## compile the hot path for 1.1 to 1.5 times the throughput (needs a C compiler; a few minutes)
 	@echo 'Compiled into $(FAST). Try: $(FAST)/bin/shardkv up --data ./data'
 
 $(FAST)/pyvenv.cfg:
 	@$(CREATE_VENV) --python '$(FAST_PYTHON)' --headers $(FAST)
 
 $(FAST_STAMP): pyproject.toml constraints.txt hatch_build.py $(shell find raft labrpc shardctrler shardkv simulator labs stubs -name '*.py*' -not -name '*.pyc') | $(FAST)/pyvenv.cfg
-	@echo 'compiling into $(FAST); this takes about two minutes'
+	@echo 'compiling into $(FAST); this takes a few minutes'
 	HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 $(FAST)/bin/python -m pip install --quiet --disable-pip-version-check '.[fast,dev]'
 	@echo '$(CURDIR)' > $$($(FAST)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/checkout.pth
 	@touch $@

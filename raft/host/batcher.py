@@ -64,7 +64,7 @@ class Batcher:
             self._round.add(group)
 
     def applied(self, group: Group, now: float, answered: int) -> None:
-        """Record that a group's last in-flight entry was applied, with so many requests."""
+        """Record that a group applied its last in-flight entry, which held `answered` requests."""
         self._round.discard(group)
         self._answered += answered
         is_crowded = self._answered + self._queued >= CROWD_MIN

@@ -20,8 +20,8 @@ from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId
 from shardkv.admin.replication_factor import spare_node_advice
 from shardkv.cli.connection import connect_cluster, controller
 from shardkv.cli.request import Request, cluster_options, print_json, run
-from shardkv.diagnosis.ask_nodes import ask
 from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks, notes_not_in
+from shardkv.diagnosis.controller_reports import fetch_report
 from shardkv.diagnosis.shard_availability import not_served
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import (
@@ -452,12 +452,7 @@ async def health_report(transport: Transport, seen: Seen) -> HealthReport | None
 
     Returns None if the controller has no leader or the leader does not respond.
     """
-    found = leader_of(CONTROLLER, seen)
-    status = seen[found[0]] if found is not None else None
-    if status is None:
-        return None
-    report = await ask(transport, status.client, HEALTH, HealthReport, seconds=HEALTH_SECONDS)
-    return report if report is not None and report.leads else None
+    return await fetch_report(transport, seen, HEALTH, HealthReport, HEALTH_SECONDS)
 
 
 @click.command(

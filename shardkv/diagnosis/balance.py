@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from labrpc.transport import Transport
-from shardctrler.types import CONTROLLER
-from shardkv.diagnosis.ask_nodes import CALL_SECONDS, ask
-from shardkv.protocol.admin import BALANCE, IT_WILL, BalanceReport, Peak, Seen, leader_of
+from shardkv.diagnosis.ask_nodes import CALL_SECONDS
+from shardkv.diagnosis.controller_reports import fetch_report
+from shardkv.protocol.admin import BALANCE, IT_WILL, BalanceReport, Peak, Seen
 
 NEXT_STEP: Final = "next step: "
 """The prefix of the note that describes a step which is due."""
@@ -19,12 +19,7 @@ async def fetch_balance(
 
     A leader of an older release rejects the request immediately.
     """
-    found = leader_of(CONTROLLER, seen)
-    status = seen[found[0]] if found is not None else None
-    if status is None:
-        return None
-    report = await ask(transport, status.client, BALANCE, BalanceReport, seconds=seconds)
-    return report if report is not None and report.leads else None
+    return await fetch_report(transport, seen, BALANCE, BalanceReport, seconds)
 
 
 def balance_json(report: BalanceReport | None) -> dict[str, Any] | None:

@@ -64,8 +64,8 @@ class Move(NamedTuple):
 
 
 @lru_cache(maxsize=4)
-def groups_needed(layout: Layout, room: int) -> int:
-    """Return how many groups to add, given that the shard count leaves room for so many more."""
+def groups_needed(layout: Layout, additions_max: int) -> int:
+    """Return how many groups to add. The shard count allows at most `additions_max`."""
     domains, existing = _Domains(layout), len(layout.groups)
     nodes, factor = len(layout.places), layout.replication_factor
     if nodes < factor:
@@ -73,7 +73,7 @@ def groups_needed(layout: Layout, room: int) -> int:
     replicas = sum(len(group.nodes) for group in layout.groups)
     peaks: dict[int, float] = {}
     unused: dict[int, int] = {}
-    for added in range(min(room, GROUPS_MAX - existing) + 1):
+    for added in range(min(additions_max, GROUPS_MAX - existing) + 1):
         groups, total = existing + added, replicas + added * factor
         each = ceil(total / nodes)
         while each < groups and domains.capacity(groups, each) < min(total, groups * factor):
@@ -224,7 +224,7 @@ class _Domains:
         )
 
     def capacity(self, groups: int, each: int) -> int:
-        """Return how many replicas of so many groups fit, with at most `each` on a node."""
+        """Return how many replicas of `groups` groups fit, with at most `each` on a node."""
         fits = Counter({place: count * each for place, count in self._nodes.items()})
         for depth in range(max(map(len, fits)), 0, -1):
             for domain in [domain for domain in fits if len(domain) == depth]:
