@@ -170,6 +170,40 @@ def test_no_compiled_error_adds_attributes_to_an_interpreted_one() -> None:
     assert [name for file in compiled() for name in errors_with_attributes(file.read_text())] == []
 
 
+def dropped_defaults(source: str, protocols: Container[str]) -> list[str]:
+    """Name the class attributes whose default of None mypyc omits, so that reading them fails.
+
+    It keeps the default only for a union of one type and None. A compiled protocol counts as two.
+    """
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        if not isinstance(node, ast.ClassDef) or "NamedTuple" in map(ast.unparse, node.bases):
+            continue
+        if any("dataclass" in ast.unparse(decorator) for decorator in node.decorator_list):
+            continue
+        for each in node.body:
+            if isinstance(each, ast.AnnAssign) and each.value and ast.unparse(each.value) == "None":
+                members = ast.unparse(each.annotation).strip("'").split(" | ")
+                if len(members) > 2 or members[0].partition("[")[0] in protocols:
+                    found.append(f"{node.name}.{ast.unparse(each.target)}")
+    return found
+
+
+@pytest.mark.slow
+def test_no_compiled_class_loses_a_default_of_none() -> None:
+    texts = [file.read_text() for file in compiled()]
+    protocols = {
+        node.name
+        for text in texts
+        for node in ast.parse(text).body
+        if isinstance(node, ast.ClassDef) and any("Protocol" in ast.unparse(b) for b in node.bases)
+    }
+    wrong = "class A:\n  a: Transport | None = None\n  b: int | str | None = None"
+
+    assert dropped_defaults(wrong, protocols) == ["A.a", "A.b"]
+    assert [name for text in texts for name in dropped_defaults(text, protocols)] == []
+
+
 def test_an_heir_without_leave_is_found() -> None:
     fast = (
         "@mypyc_attr(allow_interpreted_subclasses=True)\nclass Open: pass\n"

@@ -47,7 +47,7 @@ class Transactions(Operations):
     _link_kind: type[TransactionLink] = TransactionLink
     _runner: TransactionRunner | None = None  # Created for the first cross-group transaction.
     _keepalives: ControlOperations | None = None  # Created for the first keepalive.
-    _keepalive_transport: Transport | None = None
+    _owned_transports: tuple[Transport, ...] = ()  # Closed with this engine.
 
     async def transact(self, pending: TransactionPending, timeout: object) -> Done:
         """Run a transaction, and return its result or raise its error."""
@@ -134,8 +134,8 @@ class Transactions(Operations):
             await self._runner.edge.close()
         if self._keepalives is not None:
             await self._keepalives.close()
-        if self._keepalive_transport is not None:
-            await self._keepalive_transport.close()
+        for transport in self._owned_transports:
+            await transport.close()
         await super().close()
 
     def _coordination(self) -> TransactionRunner:
@@ -151,8 +151,8 @@ class Transactions(Operations):
         """Return an engine with its own connections, where no large frame delays a keepalive."""
         if self._keepalives is None:
             if self.shared.new_transport is not None:
-                self._keepalive_transport = self.shared.new_transport()
-            self._keepalives = self.sibling_engine(ControlOperations, self._keepalive_transport)
+                self._owned_transports = (self.shared.new_transport(),)
+            self._keepalives = self.sibling_engine(ControlOperations, *self._owned_transports)
             self._keepalives.method = self._coordination().edge.method
         return self._keepalives
 
