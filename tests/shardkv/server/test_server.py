@@ -8,13 +8,13 @@ import pytest
 from labrpc.sim.loop import run
 from raft.types import GroupUuid
 from shardctrler.types import Directory, GroupRecord
-from shardkv.protocol.kv import Frame, Get, Leader, Reply
+from shardkv.protocol.kv import Frame, Get, Leader
 from shardkv.protocol.migration import SettledReply, SettledRequest
 from shardkv.routing import SlotRouting
 from shardkv.server.group import GroupServer
-from shardkv.server.node_services import NodeServices
 from shardkv.statemachine.store_machine import StoreMachine
 from shardkv.types import DONE
+from tests.support.one_node import in_virtual_time, one_node
 from tests.support.stores import S0, A, Group, configures
 
 OURS, SUCCESSOR = GroupUuid(b"a" * 16), GroupUuid(b"b" * 16)
@@ -82,29 +82,17 @@ def owner() -> StoreMachine:
 
 @pytest.mark.parametrize(
     ("is_saturated", "gets", "leader"),
-    [(True, 1, Leader("n1", "n1:1")), (False, 1, None), (True, 2, None)],
+    [(True, 1, Leader("n1", "n1")), (False, 1, None), (True, 2, None)],
 )
-def test_a_saturated_leader_names_itself_in_the_reply_to_a_single_get(
+@in_virtual_time
+async def test_a_saturated_leader_names_itself_in_the_reply_to_a_single_get(
     is_saturated: bool, gets: int, leader: Leader | None
 ) -> None:
-    group = Group(A)
-    assert group.apply(configures([A] * 4)[0]) == DONE
+    async with one_node(A) as node:
+        assert await node.kv.get(b"key") is None
+        server = node.server(A)
+        server._is_saturated = lambda: is_saturated
 
-    async def read() -> None:
-        pass
+        reply = await server.answer(Frame(A, server.machine.number, (Get(b"key"),) * gets))
 
-    async def main() -> Reply:
-        member, store = SimpleNamespace(node="n1"), SimpleNamespace(reader=group.rows)
-        rsm = SimpleNamespace(leads=True, changed=None, read=read, listen_to_time=lambda _: None)
-        server = GroupServer(
-            cast(Any, SimpleNamespace(leader=member, store=store)),
-            cast(Any, rsm),
-            group.machine,
-            cast(Any, SimpleNamespace(address=lambda gid, node: f"{node}:1")),
-            SlotRouting(4),
-            services=NodeServices(is_saturated=lambda: is_saturated),
-        )
-        return await server.answer(Frame(A, 1, (Get(b"key"),) * gets))
-
-    reply = run(main())
     assert (reply.leader, reply.results) == (leader, ((None, 0),) * gets)
