@@ -283,4 +283,5 @@ def test_timers_that_ring_together_split_votes(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr("simulator.fault_points.ACTIVE", 1.0)
     config = ScenarioConfig(seconds=6.0, topology="T1", faults=("points", "crash"))
 
-    assert any(play(f"split/{seed}", config)[0].probes["split vote"] for seed in range(3))
+    # About one seed in seven splits a vote. Which ones do depends on every timer of the product.
+    assert any(play(f"split/{seed}", config)[0].probes["split vote"] for seed in range(80))

@@ -31,8 +31,8 @@ from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import CHUNK_BYTES, HIDDEN, HIDDEN_END, chunk_key, record_key
 
 SIZES = (0, 1, 16 * 1024, 16 * 1024 + 1, CHUNK_BYTES - 1, CHUNK_BYTES, 3 * CHUNK_BYTES + 17)
-LONG = os.urandom(2 * CHUNK_BYTES + 99)
-OTHER = os.urandom(CHUNK_BYTES + 5)
+LONG = random.Random(1).randbytes(2 * CHUNK_BYTES + 99)
+OTHER = random.Random(2).randbytes(CHUNK_BYTES + 5)
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +64,7 @@ def test_what_is_written_is_read(kv: shardkv.Store, size: int) -> None:
 
 
 def test_the_same_bytes_have_the_same_etag(kv: shardkv.Store) -> None:
-    for name, data in (("e/a", LONG), ("e/b", LONG), ("e/c", LONG[:-1] + b"x")):
+    for name, data in (("e/a", LONG), ("e/b", LONG), ("e/c", LONG[:-1] + bytes([LONG[-1] ^ 1]))):
         with kv.files.open(name, "wb") as f:
             f.write(data)
     tags = [info.etag for info in kv.files.list("e/")]
@@ -477,7 +477,8 @@ def test_damage_is_noticed(tmp_path: Path) -> None:
         keys = [chunk_key(file, number) for number in range(3)]
         values = [await kv.get(key) for key in keys]
         assert values[0] is not None
-        for damaged in (values[1], values[0][:-1], b"x" + values[0][1:], None):
+        flipped = bytes([values[0][0] ^ 1]) + values[0][1:]
+        for damaged in (values[1], values[0][:-1], flipped, None):
             if damaged is None:
                 await kv.delete(keys[0])
             else:
