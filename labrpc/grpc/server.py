@@ -23,6 +23,8 @@ from labrpc.transport import Address, CallHandler, FrameHandler, NamedFrameHandl
 _SERVICES: Final = tuple(
     service.full_name for service in wire_pb2.DESCRIPTOR.services_by_name.values()
 )
+BATCHING_GRPCIO_MAX: Final = (1, 86)
+"""The newest release of grpcio on which `BatchingServer`, which uses its internals, was tested."""
 _END_SECONDS: Final = 0.5
 """Grace period in which closed streams can send their final status to their peers."""
 
@@ -126,11 +128,7 @@ class GrpcServer:
             CannotListen: The port cannot be opened for any other reason.
         """
         await addresses.probe(self._bind)
-        server = grpc.aio.server(
-            options=(*options.server(self._limits), *self._more_options),
-            maximum_concurrent_rpcs=self._limits.node_operations_max
-            + self._limits.connections_max * STREAMS_A_CONNECTION_MAX,
-        )
+        server = self._create_server()
         server.add_generic_rpc_handlers(self._wire.handlers())
         names = [*_SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME]
         if self._kv is not None:
@@ -148,6 +146,21 @@ class GrpcServer:
         await server.start()
         self._server = server
         return self.address
+
+    def _create_server(self) -> grpc.aio.Server:
+        """Create a batching server for a port with the typed service, and grpcio's own otherwise.
+
+        Only typed calls are numerous: peers and Python clients each keep one stream open.
+        """
+        settings = (*options.server(self._limits), *self._more_options)
+        limits = self._limits
+        calls_max = limits.node_operations_max + limits.connections_max * STREAMS_A_CONNECTION_MAX
+        release = tuple(int(part) for part in grpc.__version__.split(".")[:2])
+        if self._kv is None or release > BATCHING_GRPCIO_MAX:
+            return grpc.aio.server(options=settings, maximum_concurrent_rpcs=calls_max)
+        from labrpc.grpc.batching_server import BatchingServer
+
+        return BatchingServer(options=settings, maximum_concurrent_rpcs=calls_max)
 
     async def _open_direct(self, bound: int) -> None:
         """Open a port for direct connections if possible. The server also works without one."""
