@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 import grpc.aio
-from grpc._cython import cygrpc
+from grpc._cython import cygrpc  # type: ignore[attr-defined]  # private, so it has no stubs
 
 from labrpc.grpc.completion_queue import CompletionQueue
 from labrpc.grpc.options import Options

@@ -5,7 +5,7 @@ import contextvars
 import threading
 from typing import Any, Final
 
-from grpc._cython import cygrpc
+from grpc._cython import cygrpc  # type: ignore[attr-defined]  # private, so it has no stubs
 
 EVENTS_PER_TURN_MAX: Final = 256
 """Events handled before the loop runs its other callbacks, such as Raft's heartbeats."""

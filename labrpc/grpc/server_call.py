@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final, NoReturn
 
 import grpc.aio
-from grpc._cython import cygrpc
+from grpc._cython import cygrpc  # type: ignore[attr-defined]  # private, so it has no stubs
 
 from labrpc.grpc.in_flight import internal_error
 
