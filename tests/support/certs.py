@@ -4,10 +4,12 @@ import subprocess
 import time
 from collections.abc import Iterable
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from labrpc.grpc.tls import Admits, Tls
 from shardkv.settings.tls import CertificateReloader, TlsFiles
 
+_DAY_SECONDS = 24 * 60 * 60
 _CURVE = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
 
 
@@ -41,30 +43,39 @@ class Authority:
             "basicConstraints=critical,CA:FALSE\n"
         )
         _openssl("req", "-new", *_CURVE, "-keyout", key, "-out", request, "-subj", f"/CN={name}")
-        _openssl(
-            "x509", "-req", "-in", request, "-CA", self.certificate, "-CAkey", self._key,
-            "-CAcreateserial", "-out", certificate, "-days", str(days), "-extfile", extensions,
-        )  # fmt: skip
+        if days < 0:  # In OpenSSL 3.6, `x509 -days` rejects a negative number.
+            end = time.time() + days * _DAY_SECONDS
+            self._sign_between(stem, certificate, _date(end - _DAY_SECONDS), _date(end))
+        else:
+            _openssl(
+                "x509", "-req", "-in", request, "-CA", self.certificate, "-CAkey", self._key,
+                "-CAcreateserial", "-out", certificate, "-days", str(days), "-extfile", extensions,
+            )  # fmt: skip
         key.chmod(0o600)
         return TlsFiles(ca=self.certificate, certificate=certificate, key=key)
 
     def sign_for_later(self, files: TlsFiles) -> TlsFiles:
         """Another certificate for the same key, which is not valid yet."""
-        place = self.directory / "later"
-        place.mkdir()
-        (place / "index").touch()
-        (place / "config").write_text(
-            f"[ca]\ndefault_ca = one\n[one]\nnew_certs_dir = {place}\ndatabase = {place}/index\n"
-            "rand_serial = yes\ndefault_md = sha256\npolicy = any\n[any]\ncommonName = supplied\n"
-        )
-        stem, certificate = Path(str(files.key)), place / "tls.crt"
-        _openssl(
-            "ca", "-batch", "-notext", "-config", place / "config", "-cert", self.certificate,
-            "-keyfile", self._key, "-in", stem.with_suffix(".csr"), "-out", certificate,
-            "-startdate", "20990101000000Z", "-enddate", "20991231000000Z",
-            "-extfile", stem.with_suffix(".ext"),
-        )  # fmt: skip
+        certificate = self.directory / "later" / "tls.crt"
+        certificate.parent.mkdir()
+        self._sign_between(Path(str(files.key)), certificate, "20990101000000Z", "20991231000000Z")
         return files._replace(certificate=certificate)
+
+    def _sign_between(self, stem: Path, certificate: Path, start: str, end: str) -> None:
+        """Sign the request beside `stem` with explicit dates, which `x509` lacks in OpenSSL 3.0."""
+        with TemporaryDirectory(dir=self.directory) as name:
+            place = Path(name)
+            (place / "index").touch()
+            (place / "config").write_text(
+                f"[ca]\ndefault_ca = one\n[one]\nnew_certs_dir = {place}\n"
+                f"database = {place}/index\nrand_serial = yes\ndefault_md = sha256\n"
+                "policy = any\n[any]\ncommonName = supplied\n"
+            )
+            _openssl(
+                "ca", "-batch", "-notext", "-config", place / "config", "-cert", self.certificate,
+                "-keyfile", self._key, "-in", stem.with_suffix(".csr"), "-out", certificate,
+                "-startdate", start, "-enddate", end, "-extfile", stem.with_suffix(".ext"),
+            )  # fmt: skip
 
 
 def tls(files: TlsFiles, *, ask: bool = True, admits: Admits | None = None) -> Tls:
@@ -87,6 +98,10 @@ def variables(files: TlsFiles) -> dict[str, str]:
         "SHARDKV_TLS_CERT": str(files.certificate),
         "SHARDKV_TLS_KEY": str(files.key),
     }
+
+
+def _date(seconds: float) -> str:
+    return time.strftime("%Y%m%d%H%M%SZ", time.gmtime(seconds))
 
 
 def _openssl(*arguments: object) -> None:
