@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from raft import file_checks
 from shardkv.datadir import CLUSTER_FILE
 from shardkv.settings import env, values
 from shardkv.settings.values import ConfigError
@@ -29,8 +30,18 @@ NODES_HERE: Final = ("data", "data*", "data/*")
 
 
 def cluster_file() -> Path | None:
-    """Return the cluster file of `shardkv up` in ./data or the current directory, if any."""
-    return next((file for file in PLACES if file.exists()), None)
+    """Return the cluster file of `shardkv up` in ./data or the current directory, if any.
+
+    Raises:
+        ConfigError: A place cannot be checked. Skipping it could select a different cluster.
+    """
+    try:
+        return next((file for file in PLACES if file_checks.exists(file)), None)
+    except OSError as error:
+        raise ConfigError(
+            f"cannot check for the cluster file ./{error.filename}: {error.strerror}; "
+            f"specify the endpoints, for example in {ENDPOINTS_VARIABLE}"
+        ) from error
 
 
 def read_cluster_file(path: Path) -> "ClusterFile":
@@ -75,7 +86,7 @@ def find_endpoints(argument: str) -> tuple[str, ...]:
         argument: The option or parameter that takes endpoints, for the error message.
 
     Raises:
-        ConfigError: No address was found, or one is invalid.
+        ConfigError: No address was found, one is invalid, or the cluster file is inaccessible.
     """
     if ENDPOINTS_VARIABLE in env.environment():
         # Strip any credentials (see `find_login`), which must never appear in a message.

@@ -30,6 +30,7 @@ from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 from fsspec.utils import isfilelike, other_paths, stringify_path
 
 import shardkv
+from raft import file_checks
 from shardkv import sync
 from shardkv.client import credentials
 from shardkv.client.clerk import TIMEOUT_SECONDS
@@ -450,17 +451,17 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
     ) -> None:
         both = isinstance(lpath, str) and isinstance(rpath, str)
         # A literal local path, not a pattern.
-        if both and has_magic(lpath) and Path(lpath).exists():
+        if both and has_magic(lpath) and file_checks.exists(lpath):
             name, target = make_path_posix(lpath).rstrip("/"), rpath.rstrip("/")
             if not trailing_sep(lpath) and (trailing_sep(rpath) or self.isdir(rpath)):
                 target += "/" + name.rpartition("/")[2]
             below = LocalFileSystem().find(name, maxdepth=maxdepth) if recursive else []
-            lpath = below if Path(name).is_dir() else [name]
+            lpath = below if file_checks.is_dir(Path(name)) else [name]
             rpath = [target + each.removeprefix(name) for each in lpath]
         elif isinstance(rpath, str) and not isinstance(lpath, str):
             disk = LocalFileSystem()
             given = map(os.fspath, [lpath] if isinstance(lpath, os.PathLike) else lpath)
-            patterns = [glob.escape(each) if os.path.lexists(each) else each for each in given]
+            patterns = [glob.escape(each) if file_checks.lexists(each) else each for each in given]
             lpath = disk.expand_path(patterns, recursive=recursive, maxdepth=maxdepth)
             rpath = _apart(lpath, other_paths(lpath, rpath, flatten=True), disk.isdir)
         super().put(lpath, rpath, recursive, callback, maxdepth, **kwargs)

@@ -37,6 +37,7 @@ from threading import Thread
 from typing import Final, NamedTuple, NoReturn
 from zlib import crc32
 
+from raft import file_checks
 from raft.disk.process import sync_directory
 from raft.disk.records import START_AGAIN
 from raft.errors import DataUnusable
@@ -182,7 +183,7 @@ class LargeValues:
         for row, said in index:
             number, size = _NUMBER.unpack(row[len(INDEX) :])[0], _NUMBER.unpack_from(said)[0]
             self._hold(said[_NUMBER.size :], number, size)
-        self._made = self._directory.is_dir()
+        self._made = file_checks.is_dir(self._directory)
         self.used = self._made
         """Whether LevelDB may contain references."""
         self._dead: list[int] = []  # files whose rows were overwritten or deleted

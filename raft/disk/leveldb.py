@@ -43,6 +43,7 @@ from typing import Final, NoReturn
 
 import plyvel
 
+from raft import file_checks
 from raft.disk.delete_runs import is_clean_up
 from raft.disk.large_values import (
     DEAD_BYTES_MAX,
@@ -278,12 +279,17 @@ class LevelDB:
                 other database links instead of rewriting.
 
         Raises:
-            DataUnusable: The database is missing or corrupt.
+            DataUnusable: The database is missing, unreadable or corrupt.
             DataInUse: The database is already open.
         """
-        if not path.is_dir():
+        try:
+            is_directory = file_checks.is_dir(path)
+            is_database = file_checks.is_file(path / "CURRENT")
+        except OSError as error:
+            raise DataUnusable(f"{error.filename}: cannot be read: {error.strerror}") from error
+        if not is_directory:
             raise DataUnusable(f"{path}: not initialized; create the node first")
-        if not (path / "CURRENT").is_file():
+        if not is_database:
             raise DataUnusable(
                 f"{path / 'CURRENT'}: file is missing, so the directory is not a database or "
                 "is damaged. If the node was never initialized, do that first. Otherwise: "

@@ -37,6 +37,7 @@ from typing import Final
 
 import plyvel
 
+from raft import file_checks
 from raft.disk.preallocation import newest_log
 from raft.disk.process import error_text, holder, register_lock, sync_directory
 from raft.errors import DataInUse, DataUnusable
@@ -102,7 +103,7 @@ def set_logs_aside(path: Path) -> None:
     aside.mkdir(exist_ok=True)
     for old in aside.iterdir():
         old.unlink()
-    for old in sorted(path.glob("*.log")):
+    for old in file_checks.entries(path, ".log"):
         old.rename(aside / old.name)
     sync_directory(aside)
     sync_directory(path)

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import plyvel
 
+from raft import file_checks
 from raft.disk import dead_space
 from raft.disk.dead_space import Piece, Row, Table
 from raft.disk.large_values import LargeValues
@@ -111,7 +112,7 @@ class DatabaseSpace:
         aside = self._parts.path / SET_ASIDE
 
         def discard() -> None:
-            for file in aside.glob("*.log"):
+            for file in file_checks.entries(aside, ".log"):
                 file.unlink(missing_ok=True)
 
         await self._run(self._parts.writer, discard)
@@ -154,7 +155,7 @@ class DatabaseSpace:
     def _missing_bytes(self, needed: int) -> int:
         """Return how much free space is missing to flush the WAL and write `needed` more bytes."""
         path = self._parts.path
-        for wal in path.glob("*.log"):
+        for wal in file_checks.entries(path, ".log"):
             with contextlib.suppress(FileNotFoundError):
                 needed += wal.stat().st_size
         return max(0, needed - shutil.disk_usage(path).free)

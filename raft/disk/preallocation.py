@@ -27,6 +27,8 @@ import os
 from pathlib import Path
 from typing import Final
 
+from raft import file_checks
+
 log = logging.getLogger("raft.disk.log_room")
 
 PREALLOCATE_BYTES: Final = 256 * 1024
@@ -39,8 +41,8 @@ _DESCRIPTORS: Final = Path("/proc/self/fd")
 
 
 def newest_log(path: Path) -> Path | None:
-    """Return the newest WAL file in a LevelDB directory, or None."""
-    return max(path.glob("*.log"), key=lambda file: int(file.stem), default=None)
+    """Return the newest WAL file in a LevelDB directory, or None. Raises OSError."""
+    return max(file_checks.entries(path, ".log"), key=lambda file: int(file.stem), default=None)
 
 
 class WalPreallocator:
@@ -64,7 +66,11 @@ class WalPreallocator:
 
     def give_back(self) -> None:
         """Truncate the unused space after the last record, before the database is closed."""
-        newest = newest_log(self._path) if self._works else None
+        try:
+            newest = newest_log(self._path) if self._works else None
+        except OSError as error:  # The database must still close. A crash leaves the zeros too.
+            log.warning("cannot release the preallocated WAL space in %s: %s", self._path, error)
+            return
         own = _descriptor_of(newest) if newest is not None else None
         if newest is not None and own is not None:
             os.truncate(newest, os.lseek(own, 0, os.SEEK_CUR))

@@ -21,7 +21,7 @@ from raft.errors import DataInUse, DataUnusable
 from shardctrler.types import CONTROLLER
 from shardkv import limits
 from shardkv.admin.bootstrap import GroupSpec, count_disjoint_groups, place_groups
-from shardkv.datadir import cluster_file, node_directory, node_secret
+from shardkv.datadir import cluster_file, location_check, node_directory, node_secret
 from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
 from shardkv.datadir.membership import known_membership
 from shardkv.settings import sources, values
@@ -106,7 +106,7 @@ def preview_cluster(plan: ClusterOptions) -> ClusterFile:
         ConfigError: The flags conflict with each other or with the existing cluster.
     """
     for name in (cluster_file.NAME, BOOTSTRAP_FILE):
-        if (plan.data / name).exists():
+        if location_check.is_present(plan.data / name):
             found = cluster_file.read(plan.data / name)
             check_options_match(plan, found)
             return found
@@ -166,7 +166,7 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
     """
     existing = plan.data / cluster_file.NAME
     unfinished = plan.data / BOOTSTRAP_FILE
-    if existing.exists():
+    if location_check.is_present(existing):
         found = cluster_file.read(existing)
         check_options_match(plan, found)
         check_hinted_handoff(plan, found)
@@ -188,7 +188,7 @@ def prepare(plan: ClusterOptions) -> ClusterFile:
         if here != found:  # The cluster has been moved, copied or reconfigured.
             here.write(plan.data)
         return here
-    if unfinished.exists():
+    if location_check.is_present(unfinished):
         requested = cluster_file.read(unfinished)
         check_options_match(plan, requested)
         check_ports(requested)
@@ -209,7 +209,7 @@ def check_hinted_handoff(plan: ClusterOptions, found: ClusterFile) -> None:
     """Raise `ConfigError` if existing nodes have other hinted handoff prefixes than requested."""
     for name in found.nodes if plan.keep_writes else ():
         file = plan.data / name / node_directory.SETTINGS_FILE
-        if not file.exists():
+        if not location_check.is_present(file):
             continue  # The caller reports missing nodes.
         given = sources.read_file(file).get("keep_writes")
         text = [] if given is None else given.text

@@ -25,6 +25,7 @@ from pathlib import Path
 from struct import Struct
 from typing import IO, Final
 
+from raft import file_checks
 from raft.errors import DataInUse
 from raft.types import EntryId, GroupId, Index, Term
 from shardkv.backup import manifest as manifests
@@ -59,11 +60,12 @@ def check_target(directory: Path) -> Path:
         raise ConfigError(
             f"{quoted(str(directory))}: the path must not contain '..'; use the full path"
         )
-    directory = directory.resolve()
-    if not directory.parent.is_dir():
+    # Before Python 3.13, `Path.resolve` raises `RuntimeError` for a symbolic link loop.
+    directory = Path(os.path.realpath(directory))
+    if not file_checks.is_dir(directory.parent):
         raise ConfigError(f"{quoted(str(directory.parent))} is not a directory; create it first")
-    if directory.exists():
-        if not directory.is_dir():
+    if file_checks.exists(directory):
+        if not file_checks.is_dir(directory):
             raise BackupFailed(f"{quoted(str(directory))} exists and is not a directory")
         if any(directory.iterdir()):
             raise BackupFailed(
@@ -96,7 +98,7 @@ class BackupWriter:
         self._aside = directory.with_name(staging or directory.name + PARTIAL)
         self._rotated_as = directory.name if staging else ""
         self._is_whole = False
-        if self._aside.is_symlink():
+        if file_checks.is_symlink(self._aside):
             raise ConfigError(f"{quoted(str(self._aside))} is a symbolic link; remove it")
         self._aside.mkdir(mode=0o700, exist_ok=True)
         self._leftovers()  # Check before locking, which creates a file there.
@@ -256,7 +258,7 @@ def read_manifest(directory: Path) -> Manifest:
         BackupDamaged: The manifest is missing or damaged.
         BackupNewer: The manifest has a newer format.
     """
-    if not directory.is_dir():
+    if not file_checks.is_dir(directory):
         raise BackupDamaged(f"{quoted(str(directory))}: not a directory, so not a backup")
     path = directory / manifests.NAME
     try:

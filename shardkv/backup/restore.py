@@ -40,6 +40,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
+from raft import file_checks
 from raft.disk.data_store import ReplicaData
 from raft.disk.log_store import LogStore, ReplicaRecord
 from raft.disk.records import NodeIdentity
@@ -284,7 +285,9 @@ def _names(manifest: Manifest, shape: RestoreOptions, old: Directory) -> tuple[s
 
 def _made_aside(aside: Path) -> int:
     """Create or empty the temporary directory, lock it, and return the lock's file descriptor."""
-    if aside.is_symlink() or (aside.exists() and not (aside / RESTORING).exists()):
+    if file_checks.is_symlink(aside) or (
+        file_checks.exists(aside) and not file_checks.exists(aside / RESTORING)
+    ):
         raise BackupFailed(
             f"{quoted(str(aside))} already exists and is not an unfinished restore; remove it"
         )
@@ -298,7 +301,7 @@ def _made_aside(aside: Path) -> int:
             raise
         raise DataInUse(f"{aside}: another process is restoring there") from error
     for path in aside.iterdir():
-        if path.is_dir():
+        if file_checks.is_dir(path):
             shutil.rmtree(path)
         elif path.name != RESTORING:
             path.unlink()

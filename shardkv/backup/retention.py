@@ -25,6 +25,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raft import file_checks
 from shardkv.backup import files
 from shardkv.backup import manifest as manifests
 from shardkv.backup.manifest import Manifest
@@ -64,16 +65,16 @@ def start_backup(parent: Path, now: float) -> files.BackupWriter:
     Raises:
         ConfigError: `parent` is itself a backup.
     """
-    if (parent / manifests.NAME).exists():
+    if file_checks.exists(parent / manifests.NAME):
         raise ConfigError(
             f"{quoted(str(parent))} is itself a backup; with --keep, specify the directory that "
             "holds the backups"
         )
-    if not parent.exists():
+    if not file_checks.exists(parent):
         files.check_target(parent).mkdir(mode=0o700, exist_ok=True)
         sync_directory(parent.parent)
-    while (parent / backup_name(now)).exists():  # The previous run started in the same second.
-        now += 1
+    while file_checks.exists(parent / backup_name(now)):
+        now += 1  # The previous run started in the same second.
     return files.BackupWriter(parent / backup_name(now), staging=STAGING)
 
 
@@ -82,7 +83,7 @@ def check_single_backup(directory: Path) -> None:
 
     The caller must choose, because the names may come from a wrong clock or from several clusters.
     """
-    if not directory.is_dir() or (directory / manifests.NAME).exists():
+    if not file_checks.is_dir(directory) or file_checks.exists(directory / manifests.NAME):
         return
     found = [path for path in _newest_first(directory) if path.suffix != DELETING]
     if found:
@@ -116,7 +117,7 @@ def prune(newest: Path, keep: int) -> Pruned:
             continue
         is_deleting = path.name.endswith(DELETING)
         try:
-            if is_deleting and path.is_dir() and not any(path.iterdir()):
+            if is_deleting and file_checks.is_dir(path) and not any(path.iterdir()):
                 path.rmdir()
                 continue
             manifest = files.read_manifest(path)
@@ -140,7 +141,7 @@ def prune(newest: Path, keep: int) -> Pruned:
 def _newest_first(parent: Path) -> list[Path]:
     """Return the entries that are named like backups, in descending order of their names."""
     named = (path for path in parent.iterdir() if _NAME.fullmatch(path.name))
-    return sorted((path for path in named if not path.is_symlink()), reverse=True)
+    return sorted((path for path in named if not file_checks.is_symlink(path)), reverse=True)
 
 
 def _check_no_other_files(path: Path, manifest: Manifest) -> None:

@@ -121,7 +121,7 @@ def _secret_instead(login: Login, found: ClusterInfo) -> bytes:
     only nodes. Raises ConfigError.
     """
     file = sources.environment().get(sources.variable("node_secret_file"), OFF)
-    if is_off(file) or login.kept is None or login.kept(found.cluster).exists():
+    if is_off(file) or login.kept is None or login.saved_file(found) is not None:
         return b""
     return node_secret.read(Path(), Path(file))
 

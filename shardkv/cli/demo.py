@@ -37,6 +37,7 @@ from typing import Any, Final, Protocol, TypeVar
 import click
 
 from labrpc.grpc.transport import GrpcTransport
+from raft import file_checks
 from raft.host.background import cancel_and_wait
 from shardkv import aio
 from shardkv.admin.operator import Operator
@@ -767,13 +768,15 @@ def check_counter(log: bytes, appended: list[int], unknown: set[tuple[int, int]]
 
 def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int:
     """Run the demo and return the exit status, which is 0 only if every check passed."""
-    if keep is not None and keep.is_dir() and any(keep.iterdir()):
+    if keep is not None and file_checks.is_dir(keep) and any(keep.iterdir()):
         say(f"FAILED: {keep} is not empty; the demo needs an empty directory for a new cluster")
         return 1
     directory = (keep or Path(tempfile.mkdtemp(prefix="shardkv-demo-"))).absolute()
     outcome = "kept" if keep else "deleted at the end"
     say(f"{NODES} nodes in {directory}: up to {ROOM_BYTES / 1e9:g} GB, {outcome}")
-    disk = shutil.disk_usage(next(one for one in (directory, *directory.parents) if one.exists()))
+    disk = shutil.disk_usage(
+        next(one for one in (directory, *directory.parents) if file_checks.exists(one))
+    )
     if disk.free < ROOM_BYTES + disk.total / 20:  # Nodes reject writes below 5% free space.
         say(
             f"FAILED: only {disk.free / 1e9:.1f} GB of disk space is free; choose another "
@@ -792,7 +795,7 @@ def run(*, base_port: int, keep: Path | None, say: Callable[[str], None]) -> int
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
             status = runner.run(_run(directory, base_port, say))
-        was_initialized = (directory / cluster_file.NAME).exists()
+        was_initialized = file_checks.exists(directory / cluster_file.NAME)
         stays = keep is not None or (status != 0 and was_initialized)
     except KeyboardInterrupt:  # An interrupted run leaves nothing to investigate.
         stays = keep is not None

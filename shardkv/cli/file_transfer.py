@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from raft import file_checks
 from shardkv.errors import ValueTooLong
 from shardkv.limits import KEY_BYTES_MAX, KIB, VALUE_BYTES_MAX
 from shardkv.util.output_files import LOOK_SECONDS, writing
@@ -82,7 +83,7 @@ def walk(directory: Path, unread: Callable[[OSError], None]) -> Iterator[Path]:
         for name in names:
             yield Path(base) / name
         for place in (Path(base) / name for name in below):
-            if place.is_symlink():
+            if file_checks.is_symlink(place):
                 unread(NothingToWrite(0, "symbolic link to a directory", str(place)))
 
 

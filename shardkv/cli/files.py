@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
+from raft import file_checks
 from shardkv.cli import output
 from shardkv.cli.file_transfer import (
     PIECE_BYTES,
@@ -123,9 +124,9 @@ def put(request: Request, source: str, prefix: str) -> None:
         size = run(_put_stream(request, handle, start), write=True)
         print_result(request, {"files": 1, "bytes": size, "skipped": []}, f"1 file, {size} bytes\n")
         return
-    if place.is_dir():
+    if file_checks.is_dir(place):
         jobs = _below(place, start, skipped)
-    elif place.exists():
+    elif file_checks.exists(place):
         jobs = [Job(start + os.fsencode(place.name), place, place.stat().st_size)]
     else:
         raise usage_error(f"{shown(source)}: no such file or directory")
@@ -193,7 +194,7 @@ def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
             run(_get_stream(request, name))
             return
         path = Path(to)
-        if to.endswith("/") or path.is_dir():
+        if to.endswith("/") or file_checks.is_dir(path):
             path /= os.fsdecode(name.rpartition(b"/")[2])
         _tell(request, *run(_all(request, [Job(name, path, 0)], _get_one, [])), [])
         return

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol
 
 import click
 
+from raft import file_checks
 from shardkv.cli.file_transfer import (
     NothingToWrite,
     Skipped,
@@ -144,10 +145,10 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
     from shardkv.cli.failures import refused, usage_error
 
     source = Path("/dev/stdin") if place == "-" else _written_by_export(Path(place))
-    if place != "-" and not source.exists():
+    if place != "-" and not file_checks.exists(source):
         raise usage_error(f"{shown(place)}: no such directory or export file")
     options = ImportOptions(**layout)
-    if place != "-" and source.is_dir():
+    if place != "-" and file_checks.is_dir(source):
         if options != ImportOptions():
             raise usage_error(f"{shown(place)} is a directory, which accepts only --prefix")
         what = "files"
@@ -189,7 +190,7 @@ def _written_by_export(source: Path) -> Path:
     """Return the export file in `source` if it is an export directory, else `source` itself."""
     from shardkv.cli.export_command import NAME, PARTIAL, is_export
 
-    names = [entry.name for entry in source.iterdir()] if source.is_dir() else []
+    names = [entry.name for entry in source.iterdir()] if file_checks.is_dir(source) else []
     alone = [name for name in names if not name.startswith(PARTIAL)] == [NAME]
     if alone and is_export(source / NAME):
         return source / NAME

@@ -12,6 +12,7 @@ from typing import Final
 
 import click
 
+from raft import file_checks
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, check_name, derive_credential, read_token
 from shardkv.cli.connection import connect_cluster, find
@@ -118,7 +119,7 @@ def logout(request: Request) -> None:
     Copies of the token file remain valid. To revoke them, run `shardkv user password`.
     """
     file = token_file(run(find(request)).cluster)
-    was_there = file.exists()
+    was_there = file_checks.exists(file)
     file.unlink(missing_ok=True)
     print_result(
         request, {"logged_out": was_there}, "logged out\n" if was_there else "not logged in\n"

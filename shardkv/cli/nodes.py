@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from labrpc.errors import Refused
+from raft import file_checks
 from shardkv.admin.cluster_init import (
     BASE_PORT_DEFAULT,
     GROUPS_MAX,
@@ -343,7 +344,7 @@ def up(
     shards = check_for_all(file, sources.environment(), given)
     prefixes = given.get("hinted_handoff_prefixes", given.get("keep_writes"))
     with location_check.unusable(data):
-        is_new = not (data / datadir_cluster_file.NAME).exists()
+        is_new = not file_checks.exists(data / datadir_cluster_file.NAME)
     location_check.check(data, new=is_new)
     make_streams_nonblocking()
     plan = ClusterOptions(
@@ -364,7 +365,7 @@ def up(
     from shardkv.process.up import up as launch  # This import is slow, so print the message first.
 
     def say(line: str) -> None:
-        if line == "ready" and cluster_file() not in near(plan.data):
+        if line == "ready" and not _is_discovered(plan.data):
             endpoints = ",".join(
                 datadir_cluster_file.read(plan.data / datadir_cluster_file.NAME).endpoints
             )
@@ -377,6 +378,14 @@ def up(
     way = "with --base-port" if is_new else f"in {SETTINGS_FILE} in the node's directory"
     with port_conflict_hint(way):
         return launch(plan, say=say, warn=warn, redis=redis)
+
+
+def _is_discovered(data: Path) -> bool:
+    """Return whether commands run from here find the cluster in `data` without endpoints."""
+    try:
+        return cluster_file() in near(data)
+    except ConfigError:  # The working directory or ./data is inaccessible, so they need endpoints.
+        return False
 
 
 def near(data: Path) -> tuple[Path, ...]:

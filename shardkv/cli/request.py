@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 
 import click
 
+from raft import file_checks
 from shardkv.cli import output
 from shardkv.client_environment import (
     ENDPOINTS_VARIABLE,
@@ -219,7 +220,7 @@ class PathType(click.Path):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Path:
         if isinstance(value, Path):
             return value
-        if value == ":memory:" and not Path(value).exists():
+        if value == ":memory:" and not file_checks.exists(value):
             rule = 'only `shardkv.open(":memory:")` in Python runs in memory; name a directory'
             self.fail(rule, param, ctx)
         try:

@@ -145,7 +145,8 @@ def server(
         )
     _check_no_default_node(data_dir)
     location_check.check(data_dir, new=not node_directory.exists(data_dir))
-    if (data_dir / cluster_file.NAME).exists() and not node_directory.exists(data_dir):
+    has_cluster = location_check.is_present(data_dir / cluster_file.NAME)
+    if has_cluster and not node_directory.exists(data_dir):
         raise DataUnusable(
             f"{data_dir}: contains a cluster created by `shardkv up`. Give this node its own "
             "directory with --data-dir=NEW_DIRECTORY"

@@ -21,6 +21,7 @@ from urllib.parse import unquote
 import click
 
 from labrpc.errors import RpcError
+from raft import file_checks
 from shardctrler.client import ControllerClient
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import ShardCtrlerError
@@ -759,7 +760,7 @@ def _token_file(file: Path | None, token: Credential) -> Iterator[Callable[[], N
         raise usage_error(
             "specify the name of a new file, not a token; the token is generated for you"
         )
-    if file is not None and (str(file) == "-" or os.path.lexists(file)):
+    if file is not None and (str(file) == "-" or file_checks.lexists(file)):
         raise usage_error(f"{shown(str(file))}: a token can only be written to a new file")
     made: list[Path] = []
 

@@ -11,6 +11,7 @@ variables.
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -24,6 +25,7 @@ from labrpc.errors import Refused, RpcError
 from labrpc.grpc.discovery import ClusterInfo
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Transport
+from raft import file_checks
 from shardkv.access.rules import from_rpc_refusal, to_rpc_refusal
 from shardkv.access.tokens import (
     Credential,
@@ -91,14 +93,34 @@ class Login:
         near = to.startswith("unix:") or is_loopback(host_of(to))
         return near or tls is not None or self.may_be_seen
 
+    def saved_file(self, found: ClusterInfo) -> Path | None:
+        """Return the file of the saved login for a cluster, or None if there is none.
+
+        Raises:
+            ConfigError: The cluster has users, and the saved logins are inaccessible. Continuing
+                without the login could act under another identity.
+        """
+        if self.kept is None:
+            return None
+        file = self.kept(found.cluster)
+        try:
+            return file if file_checks.exists(file) else None
+        except OSError as error:
+            if not found.salt and not found.is_protected:  # Without users, no login is valid.
+                return None
+            raise ConfigError(
+                f"cannot check for a saved login in {file.parent}: {error.strerror}; make the "
+                f"directory accessible, or set XDG_CONFIG_HOME or {TOKEN_FILE}"
+            ) from error
+
     async def shown(self, found: ClusterInfo, tls: Tls | None) -> Callable[[str], bytes]:
         """Return a function that gives the credential to send to each node address.
 
         Raises:
-            ConfigError: The token file is unreadable or invalid.
+            ConfigError: The token file or the saved login is unreadable or invalid.
         """
-        file = self.kept(found.cluster) if self.kept is not None else self.file
-        if self.kept is not None and file is not None and not file.exists():
+        file = self.saved_file(found) if self.kept is not None else self.file
+        if self.kept is not None and file is None:
             return lambda _: b""
         credential = self.token
         if file is not None:
@@ -258,7 +280,8 @@ def given(
                     "password="
                 )
             if not isinstance(token, str):
-                if has_token(Path(token).name) and not Path(token).exists():
+                # An `OSError` would quote the token, so every error counts as a missing file.
+                if has_token(Path(token).name) and not os.path.exists(token):  # noqa: PTH110
                     raise InvalidArgument(
                         "token= got a token as a Path; pass the token as a str, or its file's Path"
                     )

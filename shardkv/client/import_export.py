@@ -14,6 +14,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, TypeVar
 
+from raft import file_checks
 from shardkv.client.export_filter import ExportFilter
 from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.row_import import RowImporter
@@ -279,7 +280,7 @@ async def export_rows(
 
 
 def _check_absent(place: str | Path) -> None:
-    if not is_stream(place) and os.path.lexists(place):
+    if not is_stream(place) and file_checks.lexists(place):
         raise FileExistsError(errno.EEXIST, "already exists; choose another name", str(place))
 
 

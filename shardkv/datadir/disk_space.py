@@ -22,6 +22,7 @@ from math import inf
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raft import file_checks
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.limits import MIB
 from shardkv.util import portable
@@ -188,7 +189,7 @@ def make_ballast(directory: Path, size: int, space: DiskUsage, percent_min: floa
     """
     path = directory / BALLAST_FILE
     size = min(size, int(space.total * BALLAST_SHARE_MAX))
-    if path.exists():
+    if file_checks.exists(path):
         if path.stat().st_size >= size > 0:
             return path.stat().st_size
         path.unlink()  # incomplete, or of the wrong size

@@ -4,7 +4,6 @@ Every command that creates or runs nodes calls this before it creates anything, 
 report the same errors, using the path that the user gave.
 """
 
-import errno
 import os
 import shutil
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from labrpc.errors import CannotListen
+from raft import file_checks
 from raft.errors import DataUnusable
 from shardkv.datadir.disk_space import OPENING_BYTES
 
@@ -29,14 +29,14 @@ def check(place: Path, *, new: bool) -> None:
             Nothing was changed.
     """
     with unusable(place):
-        if place.is_symlink() and not path_exists(place):
+        if file_checks.is_symlink(place) and not file_checks.exists(place):
             raise DataUnusable(
                 f"{place}: is a symbolic link to {place.readlink()}, which does not exist"
             )
         above = place
-        while not path_exists(above):
+        while not file_checks.exists(above):
             above = above.absolute().parent
-        if not above.is_dir():
+        if not file_checks.is_dir(above):
             what = "is a file" if above == place else f"{above} is a file"
             raise DataUnusable(f"{place}: {what}, but a directory is required")
         if not new and above != place:
@@ -57,18 +57,16 @@ def check(place: Path, *, new: bool) -> None:
             )
 
 
-def path_exists(path: Path) -> bool:
-    """Return whether `path` exists, or raise `OSError` if that cannot be determined.
+def is_present(path: Path) -> bool:
+    """Return whether a file or directory that belongs to a node or a cluster exists.
 
-    Since Python 3.14, `Path.exists` returns False for every error, including a denied permission.
+    Raises:
+        DataUnusable: That cannot be determined.
     """
     try:
-        path.stat()
+        return file_checks.exists(path)
     except OSError as error:
-        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
-            return False
-        raise
-    return True
+        raise DataUnusable(f"{path}: cannot be read: {error.strerror}") from error
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raft.errors import DataUnusable
-from shardkv.datadir import cluster_file, node_directory
+from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.datadir.cluster_file import ClusterFile
 
 
@@ -23,8 +23,8 @@ class KnownMembership(NamedTuple):
 
 def known_membership(data: Path, file: ClusterFile) -> KnownMembership:
     """Compare the cluster file with the lists that the nodes under `data` have saved."""
-    if not (data / cluster_file.BOOTSTRAPPED).exists():  # The nodes may not have registered yet.
-        return KnownMembership((), ())
+    if not location_check.is_present(data / cluster_file.BOOTSTRAPPED):
+        return KnownMembership((), ())  # The nodes may not have registered yet.
     saved = (_registered(directory, file.cluster) for directory in sorted(data.iterdir()))
     lists = [names for names in saved if names]
     return KnownMembership(

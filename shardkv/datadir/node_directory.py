@@ -33,6 +33,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from raft import file_checks
 from raft.disk.large_values import RecentValueFiles
 from raft.disk.leveldb import DATA_OPTIONS, LOG_OPTIONS, LevelDB
 from raft.disk.log_store import LogStore
@@ -88,7 +89,7 @@ def exists(directory: Path) -> bool:
     """
     try:
         names = (SETTINGS_FILE, LOG_DATABASE)
-        return any(location_check.path_exists(directory / name) for name in names)
+        return any(file_checks.exists(directory / name) for name in names)
     except OSError as error:
         whose = (
             "; run this command as the user that created the directory"
@@ -100,7 +101,7 @@ def exists(directory: Path) -> bool:
 
 def generated_cluster_id(directory: Path) -> bool:
     """Return whether this node generated the cluster ID (`process/cluster_formation.py`)."""
-    return (directory / FOUNDER_FILE).exists()
+    return location_check.is_present(directory / FOUNDER_FILE)
 
 
 def secret_from_sibling_node(directory: Path, cluster: bytes) -> bytes:
@@ -141,7 +142,7 @@ class FreshNodeMarker:
 
     def __init__(self, directory: Path) -> None:
         self._file = directory / NEW_FILE
-        self._new = self._file.exists()
+        self._new = location_check.is_present(self._file)
 
     def lasts(self, replicas: int) -> bool:
         """Return whether the node is still new. Remove the marker once `replicas` is nonzero."""
@@ -178,13 +179,13 @@ def create(
     with _one_at_a_time(directory.parent), location_check.unusable(directory):
         if exists(directory):
             raise DataUnusable(f"{directory}: already contains a node; nothing was changed")
-        if directory.exists() and any(directory.iterdir()):
+        if file_checks.entries(directory):
             raise DataUnusable(
                 f"{directory}: is not empty and does not contain a node; nothing was changed. "
                 "Use a new or empty directory"
             )
         aside = directory.with_name(f".{directory.name}{MAKING}")  # only shardkv uses this name
-        if aside.exists():  # left by an interrupted attempt
+        if location_check.is_present(aside):  # left by an interrupted attempt
             shutil.rmtree(aside)
         aside.mkdir(mode=0o700)
         asyncio.run(_fill(aside, NodeIdentity(cluster, NodeId(str(settings["node"])))))
@@ -338,7 +339,7 @@ class NodeLock:
             DataInUse: Another process is using the directory.
         """
         if not exists(directory):
-            if (directory / cluster_file.NAME).exists():
+            if location_check.is_present(directory / cluster_file.NAME):
                 raise DataUnusable(
                     f"{directory}: contains a whole cluster, with one subdirectory per node; "
                     f"run it with `shardkv up --data {directory}`"
@@ -489,7 +490,7 @@ async def open_databases(
             from a newer version. The message says which, and what to do.
     """
     for database in (LOG_DATABASE, DATA_DATABASE):
-        if not (directory / database).exists():
+        if not location_check.is_present(directory / database):
             raise DataUnusable(
                 f"{directory / database}: missing from an initialized node. Restore it if it "
                 f"was moved. Otherwise: {START_AGAIN}"

@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple
 
+from raft import file_checks
 from raft.core.codec import decode_membership
 from raft.disk.leveldb import LOG_OPTIONS, LevelDB
 from raft.disk.log_store import LogStore
@@ -56,7 +57,7 @@ def read(directory: Path) -> DirectoryContents:
                 directory / node_directory.LOG_DATABASE, copy / node_directory.LOG_DATABASE
             )
             for name in node_directory.PROMISES:
-                if (directory / name).exists():
+                if file_checks.exists(directory / name):
                     shutil.copy(directory / name, copy / name)
             return DirectoryContents(directory, *asyncio.run(_read(copy)))
     finally:
@@ -78,7 +79,7 @@ def _check_room(directory: Path, copy: Path) -> None:
 
 
 def _files(directory: Path) -> list[Path]:
-    return [path for path in (directory / node_directory.LOG_DATABASE).rglob("*") if path.is_file()]
+    return file_checks.files_under(directory / node_directory.LOG_DATABASE)
 
 
 async def _read(copy: Path) -> tuple[bytes, tuple[SurvivingReplica, ...], int]:

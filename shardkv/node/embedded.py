@@ -23,6 +23,7 @@ import raft.errors
 from labrpc.clock import is_frozen
 from labrpc.inproc import InprocTransport
 from labrpc.transport import Address
+from raft import file_checks
 from raft.core.config import RaftConfig
 from raft.disk.log_store import LogStore
 from raft.disk.memory import MemoryDisk, MemorySlot
@@ -122,8 +123,13 @@ def directory_of(path: str | PathLike[str]) -> Path | None:
     """
     if os.fspath(path) != MEMORY:
         return Path(path).absolute()  # the working directory may change while the store is open
-    if not os.path.isdir(MEMORY):  # noqa: PTH112 - Path.is_dir raises in an unreadable directory
+    try:
+        if not file_checks.is_dir(MEMORY):
+            return None
+    except PermissionError:  # An in-memory store must work in an inaccessible working directory.
         return None
+    except OSError as error:
+        raise DataUnusable(f"./{MEMORY}: cannot be read: {error.strerror}") from error
     if os.access(MEMORY, os.R_OK) and not any(Path(MEMORY).iterdir()):
         return None
     directory = Path(MEMORY).absolute()

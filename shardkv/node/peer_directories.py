@@ -26,15 +26,13 @@ def known_locations(directory: Path, own: NodeLocation, cluster: bytes) -> NodeL
     The directory may have been moved or copied, so the neighboring cluster file is used only if it
     has the same cluster ID and lists this node at this path.
     """
-    path = directory.parent / cluster_file.NAME
-    if path.exists():
-        try:
-            file = cluster_file.read(path)
-        except ConfigError:  # users may edit the file, and `up` reports its errors
-            return NodeLocations((own,))
-        place = file.nodes.get(own.node)
-        if file.cluster == cluster.hex() and place is not None and Path(place.data) == directory:
-            return locations_in_cluster_file(file)
+    try:
+        file = cluster_file.read(directory.parent / cluster_file.NAME)
+    except ConfigError:  # Only a cluster of `up` has the file, and `up` reports its errors.
+        return NodeLocations((own,))
+    place = file.nodes.get(own.node)
+    if file.cluster == cluster.hex() and place is not None and Path(place.data) == directory:
+        return locations_in_cluster_file(file)
     return NodeLocations((own,))
 
 

@@ -9,7 +9,7 @@ from labrpc.grpc.transport import GrpcTransport
 from shardctrler.client import ControllerClient
 from shardkv.admin.configuration import endpoints_of
 from shardkv.backup.replication import complete_restore, pending_plan
-from shardkv.datadir import cluster_file, node_directory, node_secret
+from shardkv.datadir import cluster_file, location_check, node_directory, node_secret
 from shardkv.node.auth.node_tls import files_of
 from shardkv.settings import sources
 from shardkv.settings.backup_settings import CARRIED
@@ -23,9 +23,10 @@ def inherited_settings(directory: Path) -> dict[str, sources.RawValue]:
     and `init` write `keep_writes`.
     """
     own = directory / node_directory.SETTINGS_FILE
-    if not own.exists():
+    if not location_check.is_present(own):
         return {}
-    keys = CARRIED if (directory / cluster_file.RESTORED).exists() else ("keep_writes",)
+    is_restored = location_check.is_present(directory / cluster_file.RESTORED)
+    keys = CARRIED if is_restored else ("keep_writes",)
     return {key: given for key, given in sources.read_file(own).items() if key in keys}
 
 
@@ -35,7 +36,7 @@ def must_complete_restore(directory: Path, *, is_child: bool) -> bool:
     Raises:
         ConfigError: the plan cannot be read.
     """
-    by_up = is_child and (directory.parent / cluster_file.GROWING).exists()
+    by_up = is_child and location_check.is_present(directory.parent / cluster_file.GROWING)
     return not by_up and pending_plan(directory) is not None
 
 

@@ -380,7 +380,7 @@ class Launcher:
         controller, *initial_groups = group_specs(self._file)
         marker = self._data / BOOTSTRAPPED_FILE
         self._waits_for = "the controller"
-        if not marker.exists():
+        if not location_check.is_present(marker):
             await operator.grow([controller], deadline=deadline)
         client = ControllerClient(
             transport, endpoints_of(self._file.endpoints), Random(secrets.randbits(64))
@@ -390,7 +390,7 @@ class Launcher:
                 operator = self._operator(transport)
                 await self._introduce(resumed, operator, deadline)
             self._waits_for = "every group to have a leader and all its replicas" + self._left_out()
-            if not marker.exists():
+            if not location_check.is_present(marker):
                 password_file = _common(self._shared).admin_password_file
                 await enable_initial_auth(
                     client, password_file, secrets.token_bytes, deadline=deadline
@@ -462,7 +462,8 @@ class Launcher:
                     absent.setdefault(member.node, []).append(str(gid))
         for name, gids in absent.items():
             directory = self._data / name
-            words = ["shardkv", "node", "--data", str(directory) if directory.is_dir() else "DIR"]
+            is_here = os.path.isdir(directory)  # noqa: PTH112 - a hint must not fail `up`
+            words = ["shardkv", "node", "--data", str(directory) if is_here else "DIR"]
             words += [] if self._shared is None else ["--config", str(self._shared)]
             self._warn(
                 f"{name} is not running, so its replica is missing from group"
@@ -494,7 +495,7 @@ class Launcher:
         The marker file is deleted last, so the next `up` resumes after an interruption.
         """
         mark = self._data / cluster_file.GROWING
-        if not mark.exists():
+        if not location_check.is_present(mark):
             return
         deadline = asyncio.get_running_loop().time() + RESTORED_SECONDS
         await operator.grow(initial_groups, deadline=deadline, progress=self._warn)
@@ -607,10 +608,12 @@ def up(
     if (seeds := sources.variable("seeds")) in sources.environment():
         warn(f"{seeds} is only for clients here: `up` runs its own cluster and joins no other")
     with location_check.unusable(plan.data):
-        if password_file is not None and not (plan.data / BOOTSTRAPPED_FILE).exists():
+        marker = plan.data / BOOTSTRAPPED_FILE
+        if password_file is not None and not location_check.is_present(marker):
             admin_password(password_file)  # Validate the password before creating anything.
         plan.data.mkdir(parents=True, exist_ok=True)
-        if not any((plan.data / name).exists() for name in (cluster_file.NAME, BOOTSTRAP_FILE)):
+        names = (cluster_file.NAME, BOOTSTRAP_FILE)
+        if not any(location_check.is_present(plan.data / name) for name in names):
             check_vacant(plan.data)  # Check this before the lock file is created.
         lock = DirectoryLock(plan.data)
     try:

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from raft import file_checks
 from shardkv.settings import sources
 from shardkv.settings.sources import Settings, variable
 from shardkv.settings.table import ConfigError
@@ -38,7 +39,7 @@ def own_settings(own: Path, shared: Path, environment: Mapping[str, str]) -> dic
     Raises:
         ConfigError: One of the files is invalid.
     """
-    if not own.exists():
+    if not _exists(own):
         return {}
     mine, theirs = sources.read_file(own), sources.read_file(shared)
     keys = ["node", *(key for key in OWN if key not in theirs)]
@@ -111,7 +112,7 @@ def check_replaced(own: Path, shared: Path, settings: Settings) -> Settings:
         ConfigError: One of these values restricts access to the node.
     """
     warnings = []
-    for key, given in (sources.read_file(own) if own.exists() else {}).items():
+    for key, given in (sources.read_file(own) if _exists(own) else {}).items():
         if key in OWN or settings.origins[key] != "default":
             continue
         if sources.gives(given, key, settings.config):
@@ -121,3 +122,11 @@ def check_replaced(own: Path, shared: Path, settings: Settings) -> Settings:
             raise ConfigError(f"{problem}; move the setting there, or set {variable(key)}")
         warnings.append(problem)
     return settings._replace(warnings=(*settings.warnings, *warnings))
+
+
+def _exists(file: Path) -> bool:
+    """Return whether a settings file exists. Raise `ConfigError` if that cannot be determined."""
+    try:
+        return file_checks.exists(file)
+    except OSError as error:
+        raise ConfigError(f"{file}: cannot be read: {error.strerror}") from error

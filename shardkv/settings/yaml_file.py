@@ -15,6 +15,7 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from ruamel.yaml.reader import ReaderError
 
+from raft import file_checks
 from shardkv.settings.values import ConfigError as ConfigError
 from shardkv.util import text_files
 from shardkv.util.text import quoted, shown
@@ -135,7 +136,7 @@ def read(file: Path) -> YamlValue:
         ConfigError: The file is unreadable or is not valid YAML. The message gives the line.
     """
     try:
-        if file.is_dir():
+        if file_checks.is_dir(file):
             raise ConfigError(f"{file}: is a directory, not a configuration file")
         data = _piped.get(file)
         if data is None:

@@ -25,6 +25,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, Final, Self
 
+from raft import file_checks
 from shardkv.limits import KIB
 from shardkv.util import portable
 
@@ -105,16 +106,18 @@ def open_file(path: str | os.PathLike[str]) -> int | None:
 def is_stream(path: str | os.PathLike[str]) -> bool:
     """Return whether a path is `-`, an open descriptor, a pipe or a device."""
     place = Path(path)
-    if path != STANDARD_OUTPUT and place.is_dir():
+    if path != STANDARD_OUTPUT and file_checks.is_dir(place):
         return False
-    return open_file(path) is not None or (place.exists() and not place.is_file())
+    return open_file(path) is not None or (
+        file_checks.exists(place) and not file_checks.is_file(place)
+    )
 
 
 def _followed(path: Path) -> Path:
     """Resolve symbolic links, stopping at a link to a process's open descriptor."""
     for _ in range(LINKS_MAX):
         path = path.parent.resolve() / path.name
-        if _OPEN_FILES.fullmatch(str(path.parent)) or not path.is_symlink():
+        if _OPEN_FILES.fullmatch(str(path.parent)) or not file_checks.is_symlink(path):
             return path
         path = path.parent / path.readlink()
     raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
@@ -124,7 +127,7 @@ def _is_plain(place: Path) -> bool:
     """Return whether a path is a regular file that can be replaced, or does not exist yet."""
     if _OPEN_FILES.fullmatch(str(place.parent)):
         return False  # the process that has it open would not see a replacement
-    return place.is_file() or not place.exists()
+    return file_checks.is_file(place) or not file_checks.exists(place)
 
 
 class _Stream(Output):
@@ -137,7 +140,7 @@ class _Stream(Output):
         self._gathered = bytearray()
         self._lock = threading.Lock()  # held while the descriptor is being used or closed
         self._given_up = False
-        if isinstance(place, Path) and place.is_dir():
+        if isinstance(place, Path) and file_checks.is_dir(place):
             raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(place))
 
     def write(self, data: bytes | bytearray | memoryview) -> None:

@@ -115,6 +115,20 @@ def test_to_wait_for_a_cluster_may_begin_before_any_node_answers(tmp_path: Path)
             assert waiting.communicate(timeout=60)[0] == "every group is healthy\n"
 
 
+def test_an_inaccessible_default_directory_fails_only_discovery(tmp_path: Path) -> None:
+    here = tmp_path / "here"
+    here.mkdir()
+    (here / "data").symlink_to("data")
+    with running(here, data=tmp_path / "elsewhere") as cluster:
+        endpoints = ",".join(cluster.endpoints)
+        assert f"export SHARDKV_ENDPOINTS={endpoints}" in cluster.complaints().splitlines()
+
+        assert told(cluster, "put", "a", "1", "--endpoints", endpoints) == (0, "")
+        assert told(cluster, "status", "--endpoints", endpoints)[0] == 0
+        status, message = told(cluster, "get", "a")
+        assert status == 2 and "cannot check for the cluster file ./data/" in message
+
+
 def test_a_cluster_whose_data_is_elsewhere_is_found(tmp_path: Path) -> None:
     """By the line that `up` prints, and inside that directory."""
     data = tmp_path / "elsewhere"

@@ -131,7 +131,7 @@ _ROWS = (
     (
         "N22", "a restore clears any directory that has the name of its temporary directory",
         BYSTANDERS + "a_restore_clears_its_temporary_directory_only_if_it_has_the_marker",
-        Edit("shardkv.backup.restore", "not (aside / RESTORING).exists()", "False"),
+        Edit("shardkv.backup.restore", "not file_checks.exists(aside / RESTORING)", "False"),
     ),
     (
         "N23", "an export replaces a file that appeared while it was running",
@@ -158,7 +158,7 @@ _ROWS = (
         "N27", "a node is created in a directory that contains other files",
         "shardkv/datadir/test_node_directory.py::test_it_is_never_made_over_something",
         Edit("shardkv.datadir.node_directory",
-             "if directory.exists() and any(directory.iterdir()):", "if False:"),
+             "if file_checks.entries(directory):", "if False:"),
     ),
     (
         "N28", "the temporary directory of a new node has a name that others may use",

@@ -28,7 +28,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import NotAllowed, ShardCtrlerError
 from shardctrler.types import NO_ACCESS, Access
 from shardkv.admin.auth_setup import NO_NODE
-from shardkv.datadir import access_file, node_directory
+from shardkv.datadir import access_file, location_check, node_directory
 from shardkv.errors import InvalidArgument
 from shardkv.node.auth.authenticator import Authenticator, no_clock
 from shardkv.server.config_feed import ConfigFeed
@@ -77,7 +77,7 @@ class AccessFeed:
         self._kept = access_file.read(directory)
         self._access = NO_ACCESS if self._kept is None and not proves else self._kept
         users = None if self._access is None else access_file.users_of(self._access)
-        new = (directory / node_directory.NEW_FILE).exists()
+        new = location_check.is_present(directory / node_directory.NEW_FILE)
         self.authenticator = Authenticator(
             users, self._ask, bootstrapping=new and not born_protected, wall_clock=wall_clock
         )
