@@ -357,9 +357,12 @@ dist: | $(VENV)/$(DIST_VENV)/pyvenv.cfg  ## build the sdist, the client wheel an
 # Options for `python -m bench`, such as BENCH='--rows p32 --rounds 2'; BENCH=--help lists them.
 BENCH ?=
 
-# The etcd client that the benchmark installs has its own requirements, so the pins do not apply.
-bench: $(STAMP)  ## measure beside etcd, and regenerate docs/performance.md: about 8 minutes; needs etcd and wrk
-	env -u PIP_CONSTRAINT -u PIP_BUILD_CONSTRAINT $(BIN)/python -m bench $(BENCH)
+# The etcd binary to compare with. docs/performance.md explains how to get a newer one than the system's.
+BENCH_ETCD ?= etcd
+
+# The pins also apply to the etcd client that the benchmark installs, so both clients use the same grpcio.
+bench: $(STAMP)  ## measure beside etcd, and regenerate docs/performance.md: about 11 minutes; needs wrk and etcd (or BENCH_ETCD=path)
+	BENCH_ETCD='$(BENCH_ETCD)' $(BIN)/python -m bench $(BENCH)
 
 clean:  ## remove build artifacts; keeps ./data
 	rm -rf web/node_modules web/e2e/output

@@ -1,17 +1,20 @@
 """Measure shardkv beside etcd under the loads that services generate.
 
-With no options, this measures every row in about 8 minutes, stores the results in bench/results,
+With no options, this measures every row in about 11 minutes, stores the results in bench/results,
 and regenerates docs/performance.md and the README's table. With any option, the results go to
 --out instead, unless you pass --publish.
 
 examples:
   python -m bench --rows p32 http32 --operations put --rounds 2
   python -m bench --rows failover
+  python -m bench --publish --etcd build/etcd/usr/bin/etcd
   python -m bench --venv .venv/fast --out build/bench-compiled
 """
 
 import argparse
 import os
+import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -20,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench import clients, failover, report
-from bench.builds import ROOT, BenchmarkError, Build
+from bench.builds import ETCD_PROGRAM, ROOT, BenchmarkError, Build
 from bench.measuring import RESULTS, about, save
 from bench.pages import headline
 from bench.stores import Etcd, Shardkv, make_certificates, require_programs
@@ -52,26 +55,35 @@ def measure(options: argparse.Namespace) -> dict[str, dict[str, Any]]:
     """Run the selected rows, print their tables, and write their results to `options.out`."""
     rows = [name for name in clients.ROWS if name in options.rows]
     needs_tls = any(clients.ROWS[name].protects for name in rows)
+    if options.etcd != "etcd" and not options.no_etcd and shutil.which(options.etcd) is None:
+        raise BenchmarkError(f"{options.etcd} is not an executable; check --etcd and BENCH_ETCD")
     require_programs(
-        ({} if options.no_etcd else {"etcd": "etcd-server"})
+        ({} if options.no_etcd else {options.etcd: "etcd-server"})
         | ({"wrk": "wrk"} if any(name.startswith("http") for name in rows) else {})
         | ({"openssl": "openssl"} if needs_tls else {})
     )
-    build = Build.of(options.venv or Path(sys.prefix))
+    build = Build.of(options.venv or Path(sys.prefix), options.etcd)
     stores: list[type[Shardkv] | type[Etcd]] = [Shardkv] if options.no_etcd else [Shardkv, Etcd]
     settings = {name: getattr(options, name) for name in ("rounds", "seconds", "kills")}
     common = {"about": about(settings) | build.about}
-    etcd = {} if options.no_etcd else {"etcd": Etcd.version()}
+    etcd = {}
+    if not options.no_etcd:
+        etcd = {"etcd": Etcd.version(build.etcd), "etcd_client": build.etcd_client()}
     results: dict[str, dict[str, Any]] = {}
     if rows:
-        found = results["clients"] = {**common, **etcd, "rows": []}
+        found = results["clients"] = {**common, **etcd, "rows": [], "skipped": {}}
+
+        def skip(row: str, reason: str) -> None:
+            found["skipped"][row] = reason
+            print(f"bench: skipping {row}: {reason}", file=sys.stderr, flush=True)
+
         with tempfile.TemporaryDirectory(prefix="bench-tls-") as directory:
             tls = make_certificates(Path(directory)) if needs_tls else None
             plan = clients.Plan(
                 build, stores, options.operations, options.rounds, options.seconds, tls
             )
             try:
-                for row in clients.measure(rows, plan):
+                for row in clients.measure(rows, plan, skip):
                     found["rows"].append(row)
                     print(headline.progress(row), flush=True)
             finally:  # An error or Ctrl-C keeps the rows that are complete.
@@ -98,6 +110,12 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     add("--seconds", type=_positive, default=2, help="length of a measurement (default: 2)")
     add("--kills", type=_positive, default=5, help="leader kills per store (default: 5)")
     add("--venv", type=Path, help="measure the shardkv installed in this virtualenv")
+    add(
+        "--etcd",
+        default=ETCD_PROGRAM,
+        metavar="PATH",
+        help="the etcd binary (default: BENCH_ETCD, or etcd on the PATH)",
+    )
     add("--no-etcd", action="store_true", help="measure shardkv alone")
     add("--out", type=Path, default=ROOT / "build/bench", help="directory (default: build/bench)")
     add("--publish", action="store_true", help="replace the published results and pages")
@@ -126,4 +144,6 @@ if __name__ == "__main__":
         variable for variable in os.environ if variable.startswith(("SHARDKV_", "ETCD_"))
     ]:
         del os.environ[variable]
+    # Treat SIGTERM like Ctrl-C, so that the nodes are stopped and their cgroups removed.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     sys.exit(main(sys.argv[1:]))

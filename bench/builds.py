@@ -1,4 +1,4 @@
-"""The virtualenv under test, and the matching one for etcd's Python client."""
+"""The virtualenv under test, and the etcd binary and client that it is compared with."""
 
 import hashlib
 import json
@@ -11,8 +11,14 @@ from typing import Any, Final
 from bench.measuring import commit_of
 
 ROOT: Final = Path(__file__).parents[1]
-ETCD_CLIENT: Final = ("etcd3==0.12.0", "protobuf<3.21")
-"""python-etcd3 needs an older protobuf than shardkv allows, so it gets its own virtualenv."""
+ETCD_PROGRAM: Final = os.environ.get("BENCH_ETCD") or "etcd"
+ETCD_CLIENT: Final = "aetcd==1.0.0"
+"""Supplies etcd's generated gRPC stubs. It is no dependency of shardkv, so it has a virtualenv."""
+_DESCRIBE_ETCD_CLIENT: Final = """
+from importlib.metadata import version
+versions = map(version, ("aetcd", "grpcio", "protobuf"))
+print("aetcd {} on grpcio {} and protobuf {}".format(*versions))
+"""
 _DESCRIBE: Final = """
 import json, os, platform, sys, raft.core.raft, shardkv.version
 print(json.dumps({
@@ -37,9 +43,11 @@ class Build:
     """The Python executable from which the virtualenv was created."""
     about: dict[str, Any]
     """Version, commit, Python version and whether it is compiled, for the result file."""
+    etcd: str = ETCD_PROGRAM
+    """The etcd binary to compare with: a path, or a name on the PATH."""
 
     @classmethod
-    def of(cls, venv: Path) -> "Build":
+    def of(cls, venv: Path, etcd: str = ETCD_PROGRAM) -> "Build":
         python = venv.absolute() / "bin/python"
         if not python.exists():
             raise BenchmarkError(f"{venv} is not a virtualenv: it has no bin/python")
@@ -51,7 +59,7 @@ class Build:
         about = json.loads(done.stdout)
         source, interpreter = Path(about.pop("source")), about.pop("interpreter")
         about["commit"] = "" if "site-packages" in source.parts else commit_of(source)
-        return cls(python, interpreter, about)
+        return cls(python, interpreter, about, etcd)
 
     @property
     def program(self) -> tuple[str, ...]:
@@ -59,17 +67,22 @@ class Build:
         return str(self.python), "-P", "-m", "shardkv"
 
     def etcd_python(self) -> Path:
-        """Return a Python with python-etcd3 on this build's interpreter; install it if needed."""
+        """Return a Python with etcd's client on this build's interpreter; install it if needed."""
         digest = hashlib.sha256(repr((self.interpreter, ETCD_CLIENT)).encode()).hexdigest()
-        venv = ROOT / ".venv" / f"etcd3-{digest[:8]}"
+        venv = ROOT / "build" / f"etcd-client-{digest[:8]}"
         python, stamp = venv / "bin/python", venv / ".installed"
         if not stamp.exists():
-            print(f"installing python-etcd3 into {os.path.relpath(venv)}", flush=True)
+            print(f"installing {ETCD_CLIENT} into {os.path.relpath(venv)}", flush=True)
             pip = (str(python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
-            for command in ((self.interpreter, "-m", "venv", str(venv)), (*pip, *ETCD_CLIENT)):
+            for command in ((self.interpreter, "-m", "venv", str(venv)), (*pip, ETCD_CLIENT)):
                 if subprocess.run(command, check=False).returncode:
                     raise BenchmarkError(
-                        "could not install python-etcd3; fix the error above, or pass --no-etcd"
+                        f"could not install {ETCD_CLIENT}; fix the error above, or pass --no-etcd"
                     )
             stamp.touch()
         return python
+
+    def etcd_client(self) -> str:
+        """Name etcd's Python client and the versions of its libraries, for the result file."""
+        command = [str(self.etcd_python()), "-P", "-c", _DESCRIBE_ETCD_CLIENT]
+        return subprocess.check_output(command, text=True).strip()

@@ -10,15 +10,19 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from bench.builds import Build
+from bench.cpu_quota import QuotaUnavailable, cpu_quota
 from bench.generators.base import Generator, with_cpu
 from bench.generators.blocking import blocking
 from bench.generators.grpc_calls import grpc
 from bench.generators.pipelined import pipelined
 from bench.generators.wrk import http
 from bench.measuring import memory_megabytes
-from bench.stores import Certificates, Cluster, Etcd, Shardkv
+from bench.stores import LOOPBACK, NODES, Certificates, Cluster, Etcd, Network, Shardkv
 
 OPERATIONS: Final = ("put", "get")
+PEER_DELAY_MS: Final = 1
+ARRIVALS_PER_SECOND: Final = 200
+PACED_PROCESSES: Final = 8
 
 
 class Row(NamedTuple):
@@ -30,6 +34,11 @@ class Row(NamedTuple):
     """The baseline row that this row repeats with TLS and authentication, in the same rounds."""
     warm_up_seconds: int = 1
     """Long enough for every client process to open its session with each of the 64 shards."""
+    network: Network = LOOPBACK
+    node_cores: float | None = None
+    """The CPU quota of each node."""
+    is_open_loop: bool = False
+    """Whether requests arrive at a fixed rate, so that only their latency is of interest."""
 
 
 _PROCESSES_32: Final = partial(blocking, processes=32)
@@ -44,6 +53,24 @@ ROWS: Final[Mapping[str, Row]] = {
     "p32-tls": Row("32 processes, TLS and login", _PROCESSES_32, protects="p32", warm_up_seconds=6),
     "http32-tls": Row("32 HTTP connections, TLS and login", _HTTP_32, protects="http32"),
     "pipelined": Row("1 asyncio process, 100 in flight", partial(pipelined, in_flight=100)),
+    "p16-quota": Row(
+        "16 processes, a quarter of a core per node",
+        partial(blocking, processes=16),
+        warm_up_seconds=6,
+        node_cores=0.25,
+    ),
+    "p32-indirect": Row(
+        "32 processes, `direct_connections: false`",
+        _PROCESSES_32,
+        warm_up_seconds=8,
+        network=Network(direct_connections=False),
+    ),
+    "delay": Row(
+        f"{ARRIVALS_PER_SECOND} requests/s, {PEER_DELAY_MS} ms between nodes",
+        partial(blocking, processes=PACED_PROCESSES, per_second=ARRIVALS_PER_SECOND),
+        network=Network(peer_delay_seconds=PEER_DELAY_MS / 1000),
+        is_open_loop=True,
+    ),
 }
 
 
@@ -65,29 +92,47 @@ class _Subject(NamedTuple):
     generate: Generator
 
 
-def measure(names: Sequence[str], plan: Plan) -> Iterator[dict[str, Any]]:
-    """Yield one result for each row and operation. Every row gets new clusters."""
+def measure(
+    names: Sequence[str], plan: Plan, skip: Callable[[str, str], None]
+) -> Iterator[dict[str, Any]]:
+    """Yield one result for each row and operation. Every row gets new clusters.
+
+    Args:
+        skip: Called with the name of each row that this machine cannot run, and the reason.
+    """
     together: dict[str, list[str]] = {}
     for name in names:
         together.setdefault(ROWS[name].protects or name, []).append(name)
     for rows in together.values():
         with contextlib.ExitStack() as stack:
-            subjects = [
-                stack.enter_context(_subject(row, store, plan))
-                for row in rows
-                for store in plan.stores
-            ]
+            try:
+                subjects = [
+                    stack.enter_context(_subject(row, store, plan))
+                    for row in rows
+                    for store in plan.stores
+                ]
+            except QuotaUnavailable as error:
+                for row in rows:
+                    skip(row, str(error))
+                continue
             for operation in plan.operations:
                 yield from _rounds(subjects, operation, plan)
 
 
 @contextlib.contextmanager
-def _subject(row: str, store: type[Shardkv] | type[Etcd], plan: Plan) -> Iterator[_Subject]:
-    with store.started(plan.build, plan.tls if ROWS[row].protects else None) as cluster:
+def _subject(name: str, store: type[Shardkv] | type[Etcd], plan: Plan) -> Iterator[_Subject]:
+    row = ROWS[name]
+    with (
+        cpu_quota(row.node_cores, NODES) if row.node_cores else contextlib.nullcontext() as quota,
+        store.started(plan.build, plan.tls if row.protects else None, row.network) as cluster,
+    ):
         cluster.fill()
+        if quota is not None:
+            for pid in cluster.pids().values():
+                quota.limit(pid)
         leader = cluster.leader()
-        with ROWS[row].generator(cluster) as generate:
-            yield _Subject(row, cluster, leader, generate)
+        with row.generator(cluster) as generate:
+            yield _Subject(name, cluster, leader, generate)
 
 
 def _rounds(subjects: Sequence[_Subject], operation: str, plan: Plan) -> Iterator[dict[str, Any]]:

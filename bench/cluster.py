@@ -17,11 +17,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from bench.delay_proxy import NODE_HOST, PROXY_HOST, delay_proxy
+
 BASE_PORT: Final = int(os.environ.get("BENCH_PORT", "8300"))
 PORTS_A_CLUSTER: Final = 100
 """Distance between the base ports of concurrent clusters, which is enough for 10 nodes."""
 PROGRAM: Final = (sys.executable, "-P", "-m", "shardkv")
 STARTED_SECONDS_MAX: Final = 120.0
+PORTS_A_NODE: Final = 5
+"""The client, peer and HTTP ports, and two ports for direct connections."""
 
 _places: set[int] = set()
 
@@ -149,6 +153,56 @@ def cluster(
                 again.wait()
             process.send_signal(signal.SIGINT)
             process.communicate()
+
+
+@contextlib.contextmanager
+def delayed_cluster(
+    nodes: int, seconds: float, *, program: tuple[str, ...] = PROGRAM
+) -> Iterator[Running]:
+    """Run one group whose peer traffic is delayed by `seconds` each way; see `delay_proxy.py`.
+
+    The nodes run `shardkv auto`, because `shardkv up` cannot advertise a separate peer address.
+    """
+    with contextlib.ExitStack() as stack:
+        base = stack.enter_context(reserved_ports())
+        data = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="shardkv-bench-")))
+        log = stack.enter_context((data / "startup.log").open("ab"))
+        ports = [base + 10 * number for number in range(nodes)]
+        endpoints = tuple(f"{NODE_HOST}:{port}" for port in ports)
+        processes = []
+        for number, port in enumerate(ports):
+            settings = {
+                "NODE": f"n{number + 1}", "DATA": str(data / f"n{number + 1}"), "GROUPS": "1",
+                "SEEDS": ",".join(endpoints), "CLIENT": endpoints[number],
+                "PEER": f"{PROXY_HOST}:{port + 1}", "LISTEN_HOST": NODE_HOST,
+            }  # fmt: skip
+            environment = os.environ | {f"SHARDKV_{key}": text for key, text in settings.items()}
+            process = subprocess.Popen([*program, "auto"], env=environment, stdout=log, stderr=log)
+            stack.callback(process.wait)
+            stack.callback(process.kill)
+            processes.append(process)
+        running = Running(endpoints, tuple(process.pid for process in processes), data, program)
+        stack.enter_context(delay_proxy(running.pids, PORTS_A_NODE, seconds))
+        until = time.monotonic() + STARTED_SECONDS_MAX
+        while not _has_all_voters(running):
+            if time.monotonic() > until or any(p.poll() is not None for p in processes):
+                tail = Path(log.name).read_text(errors="replace")[-4000:]
+                raise RuntimeError(f"the nodes behind the delay proxy formed no cluster:\n{tail}")
+            time.sleep(0.1)
+        yield running
+
+
+def _has_all_voters(running: Running) -> bool:
+    """Return whether every node is ready and knows that all nodes vote in group 1."""
+    nodes = len(running.endpoints)
+    try:
+        states = [running.state(number) for number in range(nodes)]
+    except OSError:  # A node is not listening yet.
+        return False
+    return all(
+        state["ready"] and any(g["gid"] == 1 and len(g["voters"]) == nodes for g in state["groups"])
+        for state in states
+    )
 
 
 def _runs(pid: int) -> bool:

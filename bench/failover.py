@@ -12,7 +12,7 @@ from bench.generators.blocking import Worker
 from bench.stores import NODES, WAIT_SECONDS_MAX, Cluster, Etcd, Shardkv
 
 ETCD_TIMEOUT_SECONDS: Final = 0.1
-"""etcd holds a write that it forwarded to a dead leader for 7 seconds, and python-etcd3 does not
+"""etcd holds a write that it forwarded to a dead leader for 7 seconds, and its client does not
 retry. A short timeout with retries measures etcd's election instead of that wait."""
 STEADY_SECONDS: Final = 0.7
 """How long the client writes before the kill, and at least how long after it."""
@@ -39,7 +39,7 @@ def outage_seconds(acknowledged: Sequence[float], killed_at: float) -> float:
 
 
 def _kill_leader(cluster: Cluster) -> dict[str, Any]:
-    # python-etcd3 talks to a single node, so it must be given one that survives.
+    # etcd's client talks to a single node, so it must be given one that survives.
     follower = (cluster.leader() + 1) % NODES
     with Worker.started(cluster, follower, etcd_timeout=ETCD_TIMEOUT_SECONDS) as worker:
         worker.receive()

@@ -32,14 +32,25 @@ RUNNING: Final = """\
 ## Running the benchmarks
 
     sudo apt-get install etcd-server wrk openssl
-    make bench                                  # about 8 minutes; rewrites this page and the README
+    make bench                                  # about 11 minutes; rewrites this page and README
+    make bench BENCH_ETCD=build/etcd/usr/bin/etcd
     make bench BENCH='--rows p32 http32 --rounds 2 --seconds 5'
     make bench BENCH='--venv .venv/fast'        # the compiled build, or any other virtualenv
     make bench BENCH=--help
     shardkv bench --clients 100                 # a pipelined load on your own cluster
 
-The benchmarks need Linux and an otherwise idle machine. `make bench` installs python-etcd3 into a
-virtualenv of its own. With options, it prints its tables and writes to build/bench, and leaves the
+The benchmarks need Linux and an otherwise idle machine. `make bench` installs etcd's Python client
+into a virtualenv under build/. The row with a CPU quota needs writable cgroups (v1 or v2), which
+usually means root; without them, it is skipped with a message.
+
+The benchmarks use the `etcd` on the PATH, unless `BENCH_ETCD` or `--etcd` names another binary.
+Debian 12 ships etcd 3.4, and Debian 13 ships 3.5.16. To use the newer one on Debian 12, download
+Debian 13's `etcd-server` package from a Debian mirror (`pool/main/e/etcd/`) and unpack it; it runs
+without being installed:
+
+    mkdir -p build && dpkg-deb --extract etcd-server_3.5.16-*.deb build/etcd
+
+With options in `BENCH`, `make bench` prints its tables and writes to build/bench, and leaves the
 published results alone unless you add `--publish`. Failed operations never count toward a rate:
 they are listed, and the command fails. Clusters use ports from 8300, or from `BENCH_PORT`, and keep
 their data in `TMPDIR`, which must be on a real disk for fsync to count.

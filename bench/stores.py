@@ -22,8 +22,9 @@ from pathlib import Path
 from random import Random
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
-from bench.builds import BenchmarkError, Build
-from bench.cluster import Running, cluster, reserved_ports
+from bench.builds import ETCD_PROGRAM, BenchmarkError, Build
+from bench.cluster import Running, cluster, delayed_cluster, reserved_ports
+from bench.delay_proxy import PROXY_HOST, delay_proxy
 from shardkv import aio
 from shardkv.settings.tls import TlsFiles
 
@@ -39,6 +40,7 @@ VALUE_BYTES: Final = 256
 USER: Final = "bench"
 WAIT_SECONDS_MAX: Final = 60.0
 FILL_BATCH: Final = 100
+ETCD_PORTS_A_NODE: Final = 2
 ETCD_QUOTA_BYTES: Final = 8 * 1024**3
 """etcd keeps old revisions until it is compacted, and by default rejects writes at 2 GiB."""
 
@@ -49,6 +51,18 @@ class Certificates(NamedTuple):
     ca: str
     certificate: str
     key: str
+
+
+class Network(NamedTuple):
+    """How a cluster's nodes and clients reach each other."""
+
+    direct_connections: bool = True
+    """shardkv's setting of that name. etcd has no counterpart."""
+    peer_delay_seconds: float = 0.0
+    """The one-way delay between nodes."""
+
+
+LOOPBACK: Final = Network()
 
 
 class HttpRequest(NamedTuple):
@@ -141,8 +155,18 @@ class Shardkv(Cluster):
 
     @classmethod
     @contextlib.contextmanager
-    def started(cls, build: Build, tls: Certificates | None = None) -> Iterator["Shardkv"]:
+    def started(
+        cls, build: Build, tls: Certificates | None = None, network: Network = LOOPBACK
+    ) -> Iterator["Shardkv"]:
+        if delay := network.peer_delay_seconds:
+            if tls or not network.direct_connections:
+                raise ValueError("a delay between nodes requires the default settings and no TLS")
+            with delayed_cluster(NODES, delay, program=build.program) as running:
+                yield cls(build, None, running)
+            return
         environment = dict(os.environ)
+        if not network.direct_connections:
+            environment["SHARDKV_DIRECT_CONNECTIONS"] = "false"
         if tls:
             environment |= {
                 "SHARDKV_TLS_CA": tls.ca, "SHARDKV_TLS_CERT": tls.certificate,
@@ -216,8 +240,11 @@ class Etcd(Cluster):
     name = ETCD
     grpc_methods: ClassVar = {"put": "/etcdserverpb.KV/Put", "get": "/etcdserverpb.KV/Range"}
 
-    def __init__(self, build: Build, tls: Certificates | None, port: int, data: Path) -> None:
+    def __init__(
+        self, build: Build, tls: Certificates | None, port: int, data: Path, peer_host: str
+    ) -> None:
         super().__init__(build, tls)
+        self._peer_host = peer_host
         self._port = port
         self._data = data
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
@@ -225,32 +252,37 @@ class Etcd(Cluster):
 
     @classmethod
     @contextlib.contextmanager
-    def started(cls, build: Build, tls: Certificates | None = None) -> Iterator["Etcd"]:
-        with reserved_ports() as port, tempfile.TemporaryDirectory(prefix="etcd-bench-") as data:
-            store = cls(build, tls, port, Path(data))
-            try:
-                for node in range(NODES):
-                    store._spawn(node)
-                for node in range(NODES):
-                    store._wait_until_healthy(node)
-                if tls:
-                    store._require_login()
-                yield store
-            finally:
-                for node in store._processes:
-                    store.kill(node)
+    def started(
+        cls, build: Build, tls: Certificates | None = None, network: Network = LOOPBACK
+    ) -> Iterator["Etcd"]:
+        with contextlib.ExitStack() as stack:
+            port = stack.enter_context(reserved_ports())
+            data = stack.enter_context(tempfile.TemporaryDirectory(prefix="etcd-bench-"))
+            delay = network.peer_delay_seconds
+            store = cls(build, tls, port, Path(data), PROXY_HOST if delay else HOST)
+            for node in range(NODES):
+                store._spawn(node)
+                stack.callback(store.kill, node)
+            if delay:
+                stack.enter_context(delay_proxy(store.pids().values(), ETCD_PORTS_A_NODE, delay))
+            for node in range(NODES):
+                store._wait_until_healthy(node)
+            if tls:
+                store._require_login()
+            yield store
 
     @staticmethod
-    def version() -> str:
-        return run(["etcd", "--version"]).partition("\n")[0].rpartition(" ")[2]
+    def version(program: str = ETCD_PROGRAM) -> str:
+        return run([program, "--version"]).partition("\n")[0].rpartition(" ")[2]
 
     def _spawn(self, node: int) -> None:
         scheme = "https" if self.tls else "http"
-        peers = [f"{scheme}://{HOST}:{self.grpc_port(n) + 1}" for n in range(NODES)]
+        peers = [f"{scheme}://{self._peer_host}:{self.grpc_port(n) + 1}" for n in range(NODES)]
         command = [
-            "etcd", "--name", f"e{node}", "--data-dir", str(self._data / f"e{node}"),
+            self.build.etcd, "--name", f"e{node}", "--data-dir", str(self._data / f"e{node}"),
             "--listen-client-urls", self.url(node), "--advertise-client-urls", self.url(node),
-            "--listen-peer-urls", peers[node], "--initial-advertise-peer-urls", peers[node],
+            "--listen-peer-urls", f"{scheme}://{HOST}:{self.grpc_port(node) + 1}",
+            "--initial-advertise-peer-urls", peers[node],
             "--initial-cluster", ",".join(f"e{n}={url}" for n, url in enumerate(peers)),
             "--logger", "zap", "--log-level", "error",
             "--quota-backend-bytes", str(ETCD_QUOTA_BYTES),

@@ -27,7 +27,7 @@ class Taken:
 
 
 Generator: TypeAlias = Callable[[str, int], Taken]
-"""Runs "put" or "get" in a closed loop for a number of seconds."""
+"""Runs "put" or "get" for a number of seconds."""
 
 
 def with_cpu(pids: Callable[[], Mapping[str, int]], load: Callable[[], Taken]) -> dict[str, Any]:

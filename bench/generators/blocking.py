@@ -16,6 +16,8 @@ from shardkv.cli.bench import Measurements
 WORKER: Final = Path(__file__).with_name("blocking_worker.py")
 START_DELAY_SECONDS: Final = 0.05
 """Time for every worker to receive a command, so that all start together."""
+PACED_WARM_UP_SECONDS: Final = 3
+"""A fixed arrival rate is too low to open every session, so a closed loop does that first."""
 
 
 class Worker:
@@ -57,8 +59,15 @@ class Worker:
 
 
 @contextlib.contextmanager
-def blocking(store: Cluster, *, processes: int = 1, threads: int = 1) -> Iterator[Generator]:
-    """Run processes that have one client each, shared by their threads."""
+def blocking(
+    store: Cluster, *, processes: int = 1, threads: int = 1, per_second: int | None = None
+) -> Iterator[Generator]:
+    """Run processes that have one client each, shared by their threads.
+
+    Args:
+        per_second: The arrival rate of an open loop, in which the processes take turns at even
+            intervals, on one thread each. By default, the loop is closed.
+    """
     leader = store.leader()
     with contextlib.ExitStack() as stack:
         workers = [
@@ -68,11 +77,16 @@ def blocking(store: Cluster, *, processes: int = 1, threads: int = 1) -> Iterato
         for worker in workers:
             worker.receive()
 
-        def generate(operation: str, seconds: int) -> Taken:
+        def generate(operation: str, seconds: int, rate: int | None = per_second) -> Taken:
             start = time.time() + START_DELAY_SECONDS
-            for worker in workers:
-                worker.send(operation=operation, start=start, seconds=seconds)
+            for turn, worker in enumerate(workers):
+                schedule = {"start": start}
+                if rate:
+                    schedule = {"start": start + turn / rate, "interval": processes / rate}
+                worker.send(operation=operation, seconds=seconds, **schedule)
             replies = [worker.receive() for worker in workers]
             return Taken.of(Measurements.together([Measurements.read(reply) for reply in replies]))
 
+        if per_second:
+            generate("put", PACED_WARM_UP_SECONDS, rate=None)
         yield generate

@@ -1,8 +1,8 @@
 """One client process that makes blocking calls to shardkv or etcd.
 
-This script runs in the virtualenv under test or in python-etcd3's, so it imports nothing from
-`bench`. It reads JSON lines: first its settings, then one command per measurement. It answers each
-line with one line, and exits at the end of its input.
+This script runs in the virtualenv under test or in that of etcd's client, so it imports nothing
+from `bench`. It reads JSON lines: first its settings, then one command per measurement. It answers
+each line with one line, and exits at the end of its input.
 """
 
 import base64
@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 Call = Callable[[], None]
@@ -27,6 +28,9 @@ def main() -> None:
         command = json.loads(line)
         if command["operation"] == "probe":
             result = probe(calls["put"], command["seconds"])
+        elif "interval" in command:
+            call = calls[command["operation"]]
+            result = measure_paced(call, command["start"], command["seconds"], command["interval"])
         else:
             call = calls[command["operation"]]
             result = measure(call, settings["threads"], command["start"], command["seconds"])
@@ -60,21 +64,29 @@ def connect_shardkv(settings: dict[str, Any]) -> tuple[Any, Any]:
 
 
 def connect_etcd(settings: dict[str, Any]) -> tuple[Any, Any]:
-    import etcd3  # type: ignore[import-not-found]  # It has its own virtualenv.
+    """Call etcd's generated stubs directly, which is the least work a grpcio client can do."""
+    import grpc
+    from aetcd.rpc import rpc_pb2, rpc_pb2_grpc  # type: ignore[import-not-found]
 
-    login = {}
+    address = f"{settings['host']}:{settings['port']}"
+    options = {"timeout": settings["etcd_timeout"]}
     if settings["ca"]:
-        login = {
-            "ca_cert": settings["ca"],
-            "user": settings["user"],
-            "password": settings["secret"],
-        }
-    kv = etcd3.client(settings["host"], settings["port"], **login)
-    # python-etcd3 sends its token twice: as metadata, and through a plugin that starts a thread
-    # for every call. Dropping the plugin keeps that cost from being charged to etcd.
-    kv.call_credentials = None
-    kv.timeout = settings["etcd_timeout"]
-    return kv.put, lambda key: kv.get(key)[0]
+        authority = grpc.ssl_channel_credentials(Path(settings["ca"]).read_bytes())
+        channel = grpc.secure_channel(address, authority)
+        login = rpc_pb2.AuthenticateRequest(name=settings["user"], password=settings["secret"])
+        options["metadata"] = (("token", rpc_pb2_grpc.AuthStub(channel).Authenticate(login).token),)
+    else:
+        channel = grpc.insecure_channel(address)
+    stub = rpc_pb2_grpc.KVStub(channel)
+
+    def put(key: bytes, value: bytes) -> None:
+        stub.Put(rpc_pb2.PutRequest(key=key, value=value), **options)
+
+    def get(key: bytes) -> bytes | None:
+        found = stub.Range(rpc_pb2.RangeRequest(key=key), **options).kvs
+        return found[0].value if found else None
+
+    return put, get
 
 
 def measure(call: Call, threads: int, start: float, seconds: float) -> dict[str, Any]:
@@ -99,6 +111,32 @@ def measure(call: Call, threads: int, start: float, seconds: float) -> dict[str,
         repeat()
         for other in others:
             other.result()
+    return _result(took_us, errors, began, cpu)
+
+
+def measure_paced(call: Call, start: float, seconds: float, interval: float) -> dict[str, Any]:
+    """Make a call every `interval` seconds from `start`, however long the earlier calls took.
+
+    Latency counts from the scheduled time, so a stall is charged to every call that it delays.
+    """
+    took_us: list[int] = []
+    errors: list[Exception] = []
+    first, cpu = time.perf_counter() + start - time.time(), time.process_time()
+    for number in range(round(seconds / interval)):
+        due = first + number * interval
+        time.sleep(max(0.0, due - time.perf_counter()))
+        try:
+            call()
+        except Exception as error:  # Counted and reported; the libraries share no base class.
+            errors.append(error)
+        else:
+            took_us.append(int((time.perf_counter() - due) * 1e6))
+    return _result(took_us, errors, start, cpu)
+
+
+def _result(
+    took_us: list[int], errors: list[Exception], began: float, cpu: float
+) -> dict[str, Any]:
     result = {
         "seconds": time.time() - began, "took_us": took_us, "errors": len(errors), "began": began,
         "cpu_seconds": time.process_time() - cpu,

@@ -14,7 +14,7 @@ from shardkv.cli.bench import BenchSummary
 def pipelined(store: Cluster, *, in_flight: int) -> Iterator[Generator]:
     """Drive shardkv with its asyncio client, and etcd with concurrent calls on one connection.
 
-    python-etcd3 has no asyncio interface, and would be the bottleneck if it had one.
+    etcd's asyncio clients are slower than the gRPC generator, so they would understate etcd.
     """
     if not isinstance(store, Shardkv):
         with grpc(store, connections=1, in_flight=in_flight) as generator:

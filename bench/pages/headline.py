@@ -3,7 +3,8 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from bench.clients import OPERATIONS, ROWS
+from bench.clients import ARRIVALS_PER_SECOND, OPERATIONS, PACED_PROCESSES, PEER_DELAY_MS, ROWS
+from bench.cpu_quota import PERIOD_US
 from bench.failover import ETCD_TIMEOUT_SECONDS
 from bench.measuring import median
 from bench.pages.tables import Found, Section, build, ratio, spread, table
@@ -13,6 +14,7 @@ TITLES: Final = {"put": "Puts", "get": "Linearizable gets"}
 BUSY_CORES: Final = 0.8
 """A single-threaded load generator that uses more of a core than this may limit the rate."""
 SINGLE_THREADED: Final = ("http32", "http32-tls", "grpc32", "pipelined")
+PERCENTILES: Final = {"p50_ms": "p50", "p99_ms": "p99"}
 
 Rounds = Sequence[Mapping[str, Any]]
 
@@ -24,7 +26,8 @@ def clients(found: Found) -> Section:
         f"Each store has three nodes in one Raft group and {KEYS:,} keys with {VALUE_BYTES}-byte "
         f"values. Nodes and clients share one machine with {found['about']['cores']} cores. Both "
         "stores call fsync before they acknowledge a write, and both serve linearizable reads. "
-        "Every client picks keys at random and sends its next request when the last one returns.\n"
+        "Every client picks keys at random and, unless an arrival rate is given, sends its next "
+        "request when the last one returns.\n"
     )
     yield (
         "Each row starts new clusters and warms them up, so that opening connections and sessions "
@@ -37,12 +40,16 @@ def clients(found: Found) -> Section:
     yield from tables(found)
     for problem in problems(found):
         yield f"**Warning:** {problem}.\n"
+    for name, reason in found.get("skipped", {}).items():
+        yield f"**Not measured:** {ROWS[name].title}: {reason}.\n"
+    yield "### Where etcd wins\n"
+    yield etcd_wins(found)
     yield "### Workloads\n"
     yield table(
         ("Load", "shardkv", "etcd, addressed at its leader"),
         [
             ("**Processes:** one blocking call in flight each, as under gunicorn or Celery",
-             "`shardkv.connect`", "python-etcd3 0.12 on the same interpreter"),
+             "`shardkv.connect`", f"{_etcd_client(found)}, on the same interpreter"),
             ("**Threads:** one process with one shared client", "as above", "as above"),
             ("**HTTP:** wrk, with JSON on keep-alive connections", "`/kv/{key}` at the leader",
              "its JSON gateway"),
@@ -56,9 +63,9 @@ def clients(found: Found) -> Section:
         ],
         left=3,
     )  # fmt: skip
+    yield from _method(found)
     yield (
-        "The rows with Python clients compare client libraries as well as servers: python-etcd3 "
-        "requires an old protobuf, which runs as pure Python on this interpreter. The HTTP and "
+        "The rows with Python clients compare client libraries as well as servers. The HTTP and "
         "gRPC rows use the same generator for both stores. wrk corrects its percentiles for "
         "coordinated omission, so a stall raises its p99 more than that of the other rows. It also "
         "reconnects in every round, and with TLS the handshakes raise its p99.\n"
@@ -82,11 +89,16 @@ def tables(found: Found) -> Section:
     rows = _by_name(found)
     for operation in OPERATIONS:
         lines = [
-            (ROWS[name].title, *_cells(row)) for (name, op), row in rows.items() if op == operation
+            (ROWS[name].title, *_cells(row))
+            for (name, op), row in rows.items()
+            if op == operation and not ROWS[name].is_open_loop
         ]
         if lines:
             yield f"### {TITLES[operation]}\n"
             yield table(head, lines)
+    if latencies := _latency_table(found):
+        yield "### Latency at a fixed arrival rate\n"
+        yield latencies
     yield "### Memory\n"
     yield "The largest node's anonymous resident memory after any round, excluding mapped files:\n"
     memory: dict[str, dict[str, float]] = {}
@@ -105,8 +117,9 @@ def failover(found: Found) -> Section:
     yield (
         "One blocking client writes continuously while the leader gets `kill -9`. The outage is "
         "the longest gap between two acknowledged writes. Both stores use their default election "
-        "timeouts. shardkv's client has default settings and retries by itself. python-etcd3 does "
-        "not, so the benchmark connects it to a surviving node and retries each call that fails or "
+        "timeouts. shardkv's client has default settings and retries by itself. etcd's client "
+        f"({_etcd_client(found)}) does not, "
+        "so the benchmark connects it to a surviving node and retries each call that fails or "
         f"takes {ETCD_TIMEOUT_SECONDS * 1000:.0f} ms. This measures a crashed process; a frozen or "
         "disconnected leader is detected only by the election timeout.\n"
     )
@@ -132,12 +145,15 @@ def readme(loads: Found, outages: Found) -> Section:
         f"{loads[ETCD]} in the same run:\n"
     )
     lines = []
-    for name in dict.fromkeys(name for name, _ in rows):
+    for name in dict.fromkeys(name for name, _ in rows if not ROWS[name].is_open_loop):
         cells = [ROWS[name].title]
         for row in (rows[name, operation] for operation in OPERATIONS):
             cells += [_rate(row[OURS]), f"{median(_ratios(row[OURS], row[ETCD])):.1f}"]
         lines.append(cells)
     yield table(("Load", "Puts/s", "Ratio to etcd", "Gets/s", "Ratio to etcd"), lines)
+    if latencies := _latency_table(loads):
+        yield latencies
+    yield etcd_wins(loads)
     if loads["about"]["load_before"] > loads["about"]["cores"]:
         yield "**Warning:** the machine was busy with other work, so the figures are unreliable.\n"
     if problems(loads):
@@ -146,12 +162,43 @@ def readme(loads: Found, outages: Found) -> Section:
     yield f"After `kill -9` of the leader, writes resume in {ours:.2f} s (etcd: {theirs:.2f} s).\n"
 
 
+def etcd_wins(found: Found) -> str:
+    """Name the loads with a throughput ratio below 1, and the latencies that are lower on etcd."""
+    wins: dict[str, list[str]] = {}
+    for (name, operation), stores in _by_name(found).items():
+        if ROWS[name].is_open_loop:
+            lost = [
+                f"{label} of {operation}s"
+                for figure, label in PERCENTILES.items()
+                if _median(stores[ETCD], figure) < _median(stores[OURS], figure)
+            ]
+        else:
+            share = round(median(_ratios(stores[OURS], stores[ETCD])), 2)
+            lost = [f"{operation}s {share:.2f}"] if share < 1 else []
+        if lost:
+            wins.setdefault(ROWS[name].title, []).extend(lost)
+    listed = "; ".join(f"{title} ({', '.join(lost)})" for title, lost in wins.items())
+    measured = f"**etcd is faster** with {listed}." if wins else "etcd won no row of this run."
+    return (
+        f"{measured} Expect etcd to gain on machines with more than this run's "
+        f"{found['about']['cores']} cores: an etcd node can use them all, while a shardkv node "
+        "uses little more than one.\n"
+    )
+
+
 def progress(row: Mapping[str, Any]) -> str:
     """Summarize a finished row in one line."""
     stores = row["stores"]
+    if ROWS[row["row"]].is_open_loop:
+        times = "".join(
+            f"  {store} {label} {_median(rounds, figure):.2f} ms"
+            for store, rounds in stores.items()
+            for figure, label in PERCENTILES.items()
+        )
+        return f"{row['operation']} {row['row']:12}{times}"
     rates = "".join(f"  {store} {_rate(rounds):>7}/s" for store, rounds in stores.items())
     to_etcd = f"  ratio {spread(_ratios(stores[OURS], stores[ETCD]))}" if ETCD in stores else ""
-    return f"{row['operation']} {row['row']:10}{rates}{to_etcd}"
+    return f"{row['operation']} {row['row']:12}{rates}{to_etcd}"
 
 
 def problems(found: Found) -> list[str]:
@@ -167,6 +214,68 @@ def problems(found: Found) -> list[str]:
             if any(one["leader_changed"] for one in rounds):
                 listed.append(f"{where}: the leader changed, so clients may have used a follower")
     return listed
+
+
+def _etcd_client(found: Found) -> str:
+    """Name etcd's Python client. Result files that do not record it used python-etcd3."""
+    if "etcd_client" in found:
+        return f"the gRPC stubs of {found['etcd_client']}"
+    return "python-etcd3 0.12 on pure-Python protobuf"
+
+
+def _method(found: Found) -> Section:
+    """Explain the choice of etcd's client, and the setup of the rows that model a deployment."""
+    if "etcd_client" in found:
+        yield (
+            "**etcd's client** is the fastest of those tried for each load. Processes and threads "
+            "call aetcd's generated stubs on a blocking grpcio channel. In short comparisons, "
+            "etcd-client-py 0.5.1, a binding of a Rust client, was about as fast with one call in "
+            "flight per process, and at most about half as fast with 16 threads. With 100 calls "
+            "in flight, the stubs on `grpc.aio` beat etcd-client-py, and the gRPC generator beat "
+            "both, so the asyncio row gives etcd the generator. "
+            "[Running the benchmarks](#running-the-benchmarks) explains how to get etcd 3.5.\n"
+        )
+    measured = {row["row"] for row in found["rows"]}
+    if "p16-quota" in measured:
+        yield (
+            "**CPU quota:** every node of both stores runs in its own cgroup, limited to "
+            f"{ROWS['p16-quota'].node_cores:.0%} of a core in each {PERIOD_US / 1000:g} ms. As on "
+            "separate machines, the leader cannot borrow CPU time from its followers, and the "
+            "clients have CPU time to spare. The latencies include the time spent throttled.\n"
+        )
+    if "p32-indirect" in measured:
+        yield (
+            "**`direct_connections: false`:** shardkv's clients and nodes send everything over "
+            "gRPC, as they do when a firewall allows only the fixed ports. etcd runs unchanged.\n"
+        )
+    if "delay" in measured:
+        yield (
+            "**Delay between nodes:** the peer connections of both stores, including shardkv's "
+            f"direct connections, pass through a TCP proxy that holds data for {PEER_DELAY_MS} ms "
+            f"in each direction, so a round trip takes at least {2 * PEER_DELAY_MS} ms. Unlike "
+            "`tc netem`, the proxy needs no kernel support, but it shares the machine's cores and "
+            "adds its own scheduling delay. Client connections are not delayed. The load is an "
+            f"open loop: {PACED_PROCESSES} blocking processes take turns to send "
+            f"{ARRIVALS_PER_SECOND} evenly spaced requests per second. Latency counts from a "
+            "request's scheduled time, so it includes any wait behind a slow request.\n"
+        )
+
+
+def _latency_table(found: Found) -> str:
+    """Tabulate the open-loop rows; return "" if there are none."""
+    stores = (OURS, ETCD) if ETCD in found else (OURS,)
+    columns = [(store, figure) for store in stores for figure in PERCENTILES]
+    lines = [
+        (f"{ROWS[name].title}, {op}s", *(f"{_median(row[s], figure):.1f}" for s, figure in columns))
+        for (name, op), row in _by_name(found).items()
+        if ROWS[name].is_open_loop
+    ]
+    head = ("Load", *(f"{store} {PERCENTILES[figure]} ms" for store, figure in columns))
+    return table(head, lines) if lines else ""
+
+
+def _median(rounds: Rounds, figure: str) -> float:
+    return median(one[figure] for one in rounds)
 
 
 def _by_name(found: Found) -> dict[tuple[str, str], Mapping[str, Rounds]]:

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from bench.builds import Build
+from bench.builds import ETCD_PROGRAM, Build
 from bench.generators.base import Taken, with_cpu
 from bench.stores import HOST, Etcd, run
 from shardkv.cli.bench import Measurements, Workload
@@ -60,7 +60,7 @@ class GoClient:
 
 
 def missing() -> bool:
-    return not (shutil.which("etcd") and shutil.which("go"))
+    return not (shutil.which(ETCD_PROGRAM) and shutil.which("go"))
 
 
 def versions() -> dict[str, str]:

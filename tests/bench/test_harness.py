@@ -8,13 +8,14 @@ from typing import Final
 
 import pytest
 
-from bench import cluster, report
+from bench import cluster, cpu_quota, report
 from bench.__main__ import main
 from bench.builds import Build
 from bench.clients import ROWS
+from bench.delay_proxy import listening_ports
 from bench.generators.grpc_calls import grpc
 from bench.generators.wrk import http
-from bench.stores import Etcd, Shardkv, make_certificates
+from bench.stores import Etcd, Network, Shardkv, make_certificates
 from tests.support.ports import free_base_port
 
 pytestmark = pytest.mark.retryable
@@ -40,6 +41,47 @@ def test_missing_programs_are_named_with_their_packages(
 
     assert main(["--rows", "http32"]) == 2
     assert "apt-get install etcd-server wrk\n" in capsys.readouterr().err
+
+
+def test_a_wrong_etcd_path_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--rows", "p1", "--etcd", str(tmp_path / "etcd")]) == 2
+    assert "is not an executable; check --etcd" in capsys.readouterr().err
+
+
+def test_the_quota_row_is_skipped_without_cgroups(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(cpu_quota, "CGROUPS", tmp_path / "absent")
+
+    assert main(["--rows", "p16-quota", "--no-etcd", "--out", str(tmp_path)]) == 0
+
+    found = json.loads((tmp_path / "clients.json").read_text())
+    assert (found["rows"], list(found["skipped"])) == ([], ["p16-quota"])
+    assert "skipping p16-quota: " in capsys.readouterr().err
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("ports")
+@pytest.mark.parametrize("store", [Shardkv, pytest.param(Etcd, marks=needs("etcd"))])
+def test_no_write_is_faster_than_a_delayed_round_trip(store: type[Shardkv | Etcd]) -> None:
+    network = Network(peer_delay_seconds=0.025)
+    with store.started(Build.of(BUILD_VENV), network=network) as running:
+        with grpc(running, connections=1) as generate:
+            figures = generate("put", 1).figures
+        if isinstance(running, Shardkv):
+            logs = [(running.running.directory(n) / "node.log").read_text() for n in range(3)]
+            assert not any("falling back to gRPC" in log for log in logs)
+
+    assert figures.errors == 0 and figures.p50_ms >= 50
+
+
+@pytest.mark.release
+@pytest.mark.usefixtures("ports")
+def test_without_direct_connections_a_node_has_only_its_fixed_ports() -> None:
+    with Shardkv.started(Build.of(BUILD_VENV), network=ROWS["p32-indirect"].network) as running:
+        first = running.grpc_port(0)
+
+        assert listening_ports(running.pids()["n1"]) == {first, first + 1, first + 2}
 
 
 def test_a_directory_that_is_not_a_virtualenv_is_rejected(

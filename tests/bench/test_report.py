@@ -30,7 +30,7 @@ def result(ours: list[dict[str, Any]], etcd: list[dict[str, Any]]) -> dict[str, 
     options = {"rounds": len(ours), "seconds": 2}
     about = {"cores": 2, "version": "9.9.9", "compiled": False, "options": options}
     about["load_before"] = 0.0
-    return {"about": about, "etcd": "3.4", "rows": rows}
+    return {"about": about, "etcd": "3.5", "etcd_client": "aetcd 1.0", "rows": rows}
 
 
 def test_the_published_page_is_what_the_files_say() -> None:
@@ -96,6 +96,44 @@ def test_an_unreliable_round_is_reported(change: dict[str, Any], warning: str) -
     found = result(rounds(1, 1, 1), [*rounds(1, 1), *rounds(1, **change)])
 
     assert f"**Warning:** etcd, puts, 1 process: {warning}" in "\n".join(headline.clients(found))
+
+
+def test_the_loads_where_etcd_wins_are_named() -> None:
+    found = result(rounds(2000), rounds(1000))
+    assert headline.etcd_wins(found).startswith("etcd won no row")
+
+    rows = {(row["row"], row["operation"]): row for row in found["rows"]}
+    rows["grpc32", "get"]["stores"] = {"shardkv": rounds(450), "etcd": rounds(1000)}
+    rows["delay", "put"]["stores"] = {"shardkv": rounds(199, p99_ms=9.0), "etcd": rounds(200)}
+
+    assert headline.etcd_wins(found).startswith(
+        f"**etcd is faster** with 32 gRPC connections (gets 0.45); {ROWS['delay'].title} "
+        "(p99 of puts). "
+    )
+
+
+def test_an_open_loop_is_shown_with_latencies_and_without_a_ratio() -> None:
+    found = result(rounds(200, p50_ms=4.0, p99_ms=9.0), rounds(200))
+    outages = {"stores": {"shardkv": [{"seconds": 2.0}], "etcd": [{"seconds": 1.0}]}}
+    title = ROWS["delay"].title
+
+    for section in (headline.clients(found), headline.readme(found, outages)):
+        text = "\n".join(section)
+        assert f"| {title}, gets | 4.0 | 9.0 | 1.0 | 2.0 |" in text
+        assert f"| {title} | 200 |" not in text
+
+
+def test_the_method_describes_only_what_was_measured() -> None:
+    found = result(rounds(1), rounds(1))
+    assert "**CPU quota:**" in "\n".join(headline.clients(found))
+
+    found["rows"] = [row for row in found["rows"] if row["row"] != "p16-quota"]
+    found["skipped"] = {"p16-quota": "no cgroups"}
+    text = "\n".join(headline.clients(found))
+
+    assert "**CPU quota:**" not in text
+    assert f"**Not measured:** {ROWS['p16-quota'].title}: no cgroups." in text
+    assert "the gRPC stubs of aetcd 1.0" in text and "python-etcd3" not in text
 
 
 def test_a_saturated_load_generator_is_reported() -> None:
