@@ -21,6 +21,8 @@ WINDOW_SECONDS: Final = 10.0
 """The maximum window over which utilization is averaged."""
 SATURATION_SECONDS: Final = 0.2
 """How often `SaturationGauge` measures."""
+CORE_WAIT_MAX: Final = 0.05
+"""The fraction of time that an event loop with a core of its own may spend waiting for it."""
 _SCHEDULED: Final = Path("/proc/thread-self/schedstat")
 _OWN_CGROUPS: Final = Path("/proc/self/cgroup")
 _CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
@@ -34,6 +36,14 @@ class ThreadTimes(NamedTuple):
     computing: float
     waiting: float = 0.0  # runnable, but waiting for a core or for the quota
     throttled: float = 0.0  # the process was stopped by its CPU quota
+
+
+class _Load(NamedTuple):
+    """How a thread spent an interval, as fractions of it."""
+
+    busy: float  # running or runnable
+    core_wait: float  # waiting for a core, but not for the quota
+    throttled: float
 
 
 class _Sample(NamedTuple):
@@ -76,10 +86,7 @@ class LoadMeter:
         seconds = now - first.at
         if seconds <= 0:
             return Work(0, 0, self._machine, ())
-        waited = max(0.0, sample.spent.waiting - first.spent.waiting) / seconds
-        throttled = max(0.0, sample.spent.throttled - first.spent.throttled) / seconds
-        computed = max(0.0, sample.spent.computing - first.spent.computing) / seconds
-        busy = min(1.0, computed + max(waited, throttled))
+        busy, core_wait, _ = _load_between(first.spent, sample.spent, seconds)
         operations = {
             gid: max(0, count - first.operations.get(gid, 0))
             for gid, count in sample.operations.items()
@@ -87,7 +94,7 @@ class LoadMeter:
         total = sum(operations.values())
         return Work(
             _thousandths(busy),
-            _thousandths(max(0.0, waited - throttled)),
+            _thousandths(core_wait),
             self._machine,
             tuple(
                 GroupWork(gid, _thousandths(busy * count / total))
@@ -100,7 +107,9 @@ class LoadMeter:
 class SaturationGauge:
     """Tells within a fraction of a second whether followers should take over reads.
 
-    Waiting for a core does not count, because the followers may be waiting for the same cores.
+    The event loop must be nearly always busy, and its limit must be its own core or its CPU quota.
+    If it mainly waits for a core, the followers may be waiting for the same cores, and spreading
+    the reads would only split the leader's large ReadIndex rounds into many small ones.
 
     Args:
         spent: Returns the times of the event loop's thread.
@@ -109,21 +118,27 @@ class SaturationGauge:
 
     def __init__(self, spent: Callable[[], ThreadTimes], clock: Callable[[], float]) -> None:
         self._spent, self._clock = spent, clock
-        self._measured_at, self._used = clock(), self._used_seconds()
+        self._measured_at, self._times = clock(), spent()
         self._is_saturated = False
 
     def is_saturated(self) -> bool:
-        """Return whether the loop was running or throttled for nearly all of the last interval."""
+        """Return whether the event loop was saturated during the last interval."""
         seconds = self._clock() - self._measured_at
         if seconds >= SATURATION_SECONDS:
-            used = self._used_seconds()
-            self._is_saturated = used - self._used >= FULL * seconds
-            self._measured_at, self._used = self._measured_at + seconds, used
+            times = self._spent()
+            load = _load_between(self._times, times, seconds)
+            is_contended = load.core_wait >= max(CORE_WAIT_MAX, load.throttled)
+            self._is_saturated = load.busy >= FULL and not is_contended
+            self._measured_at, self._times = self._measured_at + seconds, times
         return self._is_saturated
 
-    def _used_seconds(self) -> float:
-        times = self._spent()
-        return times.computing + times.throttled
+
+def _load_between(first: ThreadTimes, last: ThreadTimes, seconds: float) -> _Load:
+    waited = max(0.0, last.waiting - first.waiting) / seconds
+    throttled = max(0.0, last.throttled - first.throttled) / seconds
+    computed = max(0.0, last.computing - first.computing) / seconds
+    busy = min(1.0, computed + max(waited, throttled))
+    return _Load(busy, max(0.0, waited - throttled), throttled)
 
 
 def _thousandths(share: float) -> int:

@@ -120,11 +120,15 @@ def test_throttled_time_is_read_from_either_cgroup_version(tmp_path, groups, dir
     [
         (ThreadTimes(0.9), True),
         (ThreadTimes(0.25, waiting=0.7, throttled=0.7), True),
+        (ThreadTimes(0.25, waiting=0.7, throttled=0.45), True),
+        (ThreadTimes(0.76, waiting=0.24), False),
         (ThreadTimes(0.45, waiting=0.5), False),
         (ThreadTimes(0.5), False),
     ],
 )
-def test_saturation_counts_cpu_time_and_throttling(spent: ThreadTimes, is_saturated: bool) -> None:
+def test_loop_is_saturated_by_its_core_or_quota_but_not_by_contention(
+    spent: ThreadTimes, is_saturated: bool
+) -> None:
     now, times = 0.0, ThreadTimes(0.0)
     gauge = SaturationGauge(lambda: times, lambda: now)
     assert not gauge.is_saturated()
