@@ -55,6 +55,7 @@ nav:
       - cli.md
       - deployment.md
       - operations.md
+      - upgrading.md
       - monitoring.md
       - security.md
       - disaster-recovery.md

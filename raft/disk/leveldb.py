@@ -20,7 +20,7 @@ Performance:
 
 - `DB.get` triggers seek compactions. A lookup that has to check a second table counts against the
   first, which after a few hundred such lookups is compacted with all overlapping tables in the next
-  level. Every put looks up its key, so with 5 million keys this caused three quarters of all
+  level. With 5 million keys and a lookup for each write, this causes three quarters of all
   compaction. Iterators count only one in thousands of reads, so point reads use an iterator too.
 - An iterator that seeks a missing key skips all tombstones up to the next live row. If that is
   slow, `DB.get` is used for a while, because its compactions remove the tombstones. `DB.get` is

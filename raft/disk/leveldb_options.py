@@ -46,8 +46,8 @@ DATA_OPTIONS: Final = LevelDBOptions(
 """Options for state machine data.
 
 - The write buffer rarely fills between two flushes.
-- Blocks are small because an uncached read checks a whole block on each level, and every put looks
-  up its key. With 2 million keys, this takes a fifth less time than with 4 KiB blocks.
+- Blocks are small because an uncached read checks a whole block on each level. With 2 million
+  keys, a lookup takes a fifth less time than with 4 KiB blocks.
 - Bloom filters are off by default, because the iterator used for point reads ignores them. If they
   are enabled, LevelDB's `get` is used instead, and finds a key missing in half the time.
 - Files are small because a synced write to the log waits while a table is synced. During
