@@ -189,11 +189,11 @@ ci-sim: $(STAMP)  ## run the simulator's regression seeds, then CI_SIM_SEEDS for
 	timeout --kill-after=10 300 \
 		$(BIN)/python -m simulator --seeds 1..40 --also death --seconds 30 --budget 45 --jobs $(JOBS)
 	timeout --kill-after=10 300 \
-		$(BIN)/python -m simulator --seeds 1..40 --also bereft --seconds 8 --budget 30 --jobs $(JOBS)
+		$(BIN)/python -m simulator --seeds 1..40 --also quorum-loss --seconds 8 --budget 30 --jobs $(JOBS)
 	timeout --kill-after=10 300 \
-		$(BIN)/python -m simulator --seeds 1..40 --also extinct --seconds 8 --budget 30 --jobs $(JOBS)
+		$(BIN)/python -m simulator --seeds 1..40 --also group-loss --seconds 8 --budget 30 --jobs $(JOBS)
 	timeout --kill-after=10 300 \
-		$(BIN)/python -m simulator --seeds 1..60 --also kept --seconds 15 --budget 30 --jobs $(JOBS)
+		$(BIN)/python -m simulator --seeds 1..60 --also hinted-handoff --seconds 15 --budget 30 --jobs $(JOBS)
 
 # These tests run one at a time. `make verify` and `make release-tests` run shorter versions of them.
 ci-real: $(DEV_STAMP)  ## run the long fault tests on real processes: kills, power cuts, partitions, disk faults, migrations

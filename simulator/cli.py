@@ -29,7 +29,14 @@ from simulator import elle
 from simulator.bugs import BUGS, NAMES, SECONDS, SEEDS_MAX, TOPOLOGY, Bug
 from simulator.corpus import BadCorpus, read_corpus
 from simulator.invariants import INVARIANTS
-from simulator.nemesis import COSTLY_FAULTS, FAULTS, NAMED_FAULTS, RARE_FAULTS, TIMED_FAULTS
+from simulator.nemesis import (
+    COSTLY_FAULTS,
+    FAULT_ALIASES,
+    FAULTS,
+    NAMED_FAULTS,
+    RARE_FAULTS,
+    TIMED_FAULTS,
+)
 from simulator.observer import NAMED_PROBES, OFTEN_PROBES, REQUIRED_PROBES, missing
 from simulator.outcome import Outcome
 from simulator.page import files
@@ -142,9 +149,9 @@ def add_arguments(verb: argparse.ArgumentParser) -> None:
         metavar="A,B",
         help="fault types to inject in addition to those chosen by the seed. At most one "
         "of: death (nodes are lost permanently and the cluster repairs itself), "
-        "bereft (a group loses its quorum and is recovered with ctl recover), extinct "
-        "(a group loses all replicas and is abandoned with ctl abandon) and kept "
-        "(hinted handoff under partitions)",
+        "quorum-loss (a group loses its quorum and is recovered with ctl recover), group-loss "
+        "(a group loses all replicas and is abandoned with ctl abandon) and hinted-handoff "
+        "(nodes accept writes on both sides of a partition)",
     )
     verb.add_argument(
         "--bug",
@@ -219,7 +226,8 @@ def _seconds(text: str) -> float:
 
 
 def _faults(text: str) -> tuple[str, ...]:
-    kinds = tuple(kind.strip() for kind in text.split(",") if kind.strip() not in ("", "none"))
+    names = [name.strip() for name in text.split(",")]
+    kinds = tuple(FAULT_ALIASES.get(name, name) for name in names if name not in ("", "none"))
     if unknown := [kind for kind in kinds if kind not in KINDS]:
         raise argparse.ArgumentTypeError(
             f"unknown fault type {unknown[0]}; choose from {', '.join(KINDS)}"

@@ -36,7 +36,7 @@ from simulator.node import KEPT, SimNode
 from simulator.observer import InvariantBroken, Observer
 from simulator.outcome import Outcome, outcome_of
 
-AWAY: Final = "kept"
+AWAY: Final = "hinted-handoff"
 """The fault type that selects this kind of run."""
 FAULTS: Final = (
     "loss", "delay", "duplication", "reordering", "isolate", "crash", "kill", "pause", "slow-disk",

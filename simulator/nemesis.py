@@ -53,20 +53,22 @@ TIMED: Final = 0.25
 COSTLY_FAULTS: Final = ("overload",)
 """Fault types that make a run about 50% longer."""
 COSTLY: Final = 0.25
-NAMED_FAULTS: Final = ("death", "bereft", "extinct", "kept")
+NAMED_FAULTS: Final = ("death", "quorum-loss", "group-loss", "hinted-handoff")
 """Fault types that must be requested by name. Each selects a different type of run.
 
 - `death`: Nodes are lost and the cluster repairs itself (`simulator/healing.py`).
-- `bereft`, `extinct`: A group loses its quorum or all of its replicas, and operators recover or
-  abandon it (`simulator/quorum_loss_runs.py`).
-- `kept`: Nodes accept hinted writes while the quorum is unavailable (`simulator/hinted_runs.py`).
+- `quorum-loss`, `group-loss`: A group loses its quorum or all of its replicas, and operators
+  recover or abandon it (`simulator/quorum_loss_runs.py`).
+- `hinted-handoff`: Nodes accept hinted writes while the quorum is unavailable
+  (`simulator/hinted_runs.py`).
 """
+FAULT_ALIASES: Final = {"bereft": "quorum-loss", "extinct": "group-loss", "kept": "hinted-handoff"}
+"""Names that earlier releases used, which `--faults` and `--also` still accept."""
 
 NOT_STRUCK: Final = frozenset(
     {
         "deadlines", "changes", "two-admins", "transfer", "members", "controller-members", "drift",
-        "points", "overload", "swaps", "bereft", "extinct",
-        "kept",
+        "points", "overload", "swaps", "quorum-loss", "group-loss", "hinted-handoff",
     }
 )  # fmt: skip
 """Fault types injected by the workload, the operator, the loop or patched code instead."""

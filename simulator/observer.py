@@ -121,7 +121,7 @@ NAMED_PROBES: Final = {
         "stranger came under a dead node's name",
         "healing made a replica anew",
     ),
-    "bereft": (
+    "quorum-loss": (
         "acknowledged write lost with a majority",
         "shard begun anew, as the plan said",
         "survivor was configurations behind",
@@ -129,12 +129,12 @@ NAMED_PROBES: Final = {
         "hand-over of a recovered group begun anew",
         "group went on from a survivor",
     ),
-    "extinct": (
+    "group-loss": (
         "acknowledged write lost with a majority",
         "shard begun anew, as the plan said",
         "group given up",
     ),
-    "kept": (
+    "hinted-handoff": (
         "write kept",
         "write done by its group",
         "kept write became a copy",

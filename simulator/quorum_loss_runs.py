@@ -1,4 +1,4 @@
-"""Simulated runs in which a group loses its quorum (`bereft`) or all replicas (`extinct`).
+"""Simulated runs in which a group loses its quorum or all of its replicas.
 
 While clients run, shards migrate and other faults occur, all but one replica of a group are
 destroyed along with their disks. The survivor may have been partitioned for a while and may lag.
@@ -47,8 +47,8 @@ from simulator.workload import Workload, WorkloadConfig
 
 NSHARDS: Final = 12
 GROUPS: Final = 3
-BEREFT: Final = "bereft"
-EXTINCT: Final = "extinct"
+BEREFT: Final = "quorum-loss"
+EXTINCT: Final = "group-loss"
 """`BEREFT` and `EXTINCT` are the fault types that select this kind of run."""
 FAULTS: Final = (
     "loss", "delay", "duplication", "reordering", "crash", "kill", "stutter", "slow-disk",
@@ -124,7 +124,7 @@ class QuorumLossRun:
     def __init__(self, seed: int | str, config: QuorumLossConfig, observer: Observer) -> None:
         self._config, self.observer = config, observer
         self._chance = Chance(seed)
-        self._rng = self._chance.rng("bereft")
+        self._rng = self._chance.rng("bereft")  # Renaming the stream would change every seed's run.
         self.faults = tuple(kind for kind in FAULTS if kind in config.faults)
         self._whole = config.whole
         nodes = 3 * (GROUPS + 1)

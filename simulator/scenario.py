@@ -32,7 +32,7 @@ from simulator.convergence import ConvergenceChecker, answer_seconds, check_clea
 from simulator.fault_points import FaultPoints
 from simulator.healing import POLICY, SPARE_SECONDS, Administrators
 from simulator.hinted_runs import AWAY, HintedRun, HintedRunConfig
-from simulator.hinted_runs import FAULTS as AWAY_FAULTS
+from simulator.hinted_runs import FAULTS as HINTED_FAULTS
 from simulator.history import History, Kind
 from simulator.knobs import Knobs, applied_knobs
 from simulator.linearizability import check_list, check_register
@@ -414,7 +414,7 @@ def _run_of(seed: int | str, config: ScenarioConfig, observer: Observer) -> Run:
         away = HintedRunConfig(
             seconds=config.seconds,
             clients=config.workload.clients,
-            faults=AWAY_FAULTS if config.faults is None else kinds,
+            faults=HINTED_FAULTS if config.faults is None else kinds,
         )
         return HintedRun(seed, away, observer)
     if BEREFT not in kinds and EXTINCT not in kinds:

@@ -9,7 +9,9 @@ OWN, MACHINE = "shardkv.client.own_writes", "shardkv.statemachine.store_machine"
 STORIES = "tests/simulation/test_hinted_handoff.py::test_"
 CONFLICTS = "tests/simulation/test_hinted_conflicts.py::test_"
 MERGING = STORIES + "two_sides_leave_both_values_and_a_merge_takes_only_what_it_has_seen"
-PARTED = cluster("kept", "loss", "delay", "crash", "kill", "slow-disk", seeds=60, seconds=15.0)
+PARTED = cluster(
+    "hinted-handoff", "loss", "delay", "crash", "kill", "slow-disk", seeds=60, seconds=15.0
+)
 
 
 def rows() -> list[Row]:

@@ -143,6 +143,16 @@ def test_a_run_that_does_not_repeat_is_played_twice_again(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
+    ("old", "new"),
+    [("bereft", "quorum-loss"), ("extinct", "group-loss"), ("kept", "hinted-handoff")],
+)
+def test_fault_flags_accept_the_names_of_earlier_releases(old: str, new: str) -> None:
+    arguments = parser().parse_args(["simulate", "--also", old, "--faults", f"crash,{old}"])
+
+    assert (arguments.also, arguments.faults) == ((new,), ("crash", new))
+
+
+@pytest.mark.parametrize(
     "flags",
     [
         ["--seed", "two words"],

@@ -25,7 +25,7 @@ from tests.support.seeds import some
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(1, 9)))
 def test_every_value_is_accounted_for(seed: int) -> None:
-    play(f"hinted_handoff/{seed}", ScenarioConfig(also=("kept",)))
+    play(f"hinted_handoff/{seed}", ScenarioConfig(also=("hinted-handoff",)))
 
 
 def test_two_sides_leave_both_values_and_a_merge_takes_only_what_it_has_seen() -> None:

@@ -32,8 +32,8 @@ from simulator.scenario import Played, ScenarioConfig, play
 from simulator.workload import WorkloadConfig
 from tests.support.seeds import some
 
-BEREFT = ScenarioConfig(seconds=8.0, also=("bereft",))
-EXTINCT = ScenarioConfig(seconds=8.0, also=("extinct",))
+BEREFT = ScenarioConfig(seconds=8.0, also=("quorum-loss",))
+EXTINCT = ScenarioConfig(seconds=8.0, also=("group-loss",))
 SEEDS = range(1, 26)
 """As many as a test may need, until one does what it waits for."""
 
@@ -51,7 +51,7 @@ def test_a_group_of_which_nothing_is_left_is_given_up(seed: int) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("config", [BEREFT, EXTINCT], ids=["bereft", "extinct"])
+@pytest.mark.parametrize("config", [BEREFT, EXTINCT], ids=["quorum-loss", "group-loss"])
 def test_the_runs_visit_what_they_are_about(config: ScenarioConfig) -> None:
     visited: Counter[str] = Counter()
     probes = NAMED_PROBES[config.also[0]]
@@ -68,8 +68,10 @@ def test_the_same_seed_tells_the_same_story() -> None:
 
 
 def test_one_kind_of_run_at_a_time() -> None:
-    with pytest.raises(ValueError, match="bereft and extinct select different types of run"):
-        ScenarioConfig(faults=("extinct",), also=("bereft",))
+    with pytest.raises(
+        ValueError, match="quorum-loss and group-loss select different types of run"
+    ):
+        ScenarioConfig(faults=("group-loss",), also=("quorum-loss",))
 
 
 # Teeth
