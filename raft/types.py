@@ -1,7 +1,7 @@
 """Basic Raft types: IDs, terms, log entries, roles and memberships.
 
-Log indexes start at 1, and 0 means "before the first entry". Index ranges are half-open, `[lo,
-hi)`.
+Log indexes start at 1, and 0 means "before the first entry". Index ranges are half-open:
+`[lo, hi)`.
 
 Source: Raft (extended version), figure 2, and the dissertation, chapters 4 and 6.
 """

@@ -51,9 +51,7 @@ class ShardConfig:
 
     number: ConfigNumber
     shards: tuple[GroupId, ...]
-    """The owner of each shard. A shard owned by `NO_GROUP` is parked, and its data stays in
-    place.
-    """
+    """The owner of each shard. A shard owned by `NO_GROUP` is parked: its data stays in place."""
     groups: Mapping[GroupId, GroupInfo] = field(default_factory=dict)
     """The groups in this configuration, sorted by gid, including those without shards."""
     previous: tuple[GroupId, ...] = ()

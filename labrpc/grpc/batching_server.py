@@ -33,7 +33,7 @@ class _CallDetails(NamedTuple):
 
 
 class BatchingServer(grpc.aio.Server):
-    """Selects handlers by method name only, and offers them the context of `ServerCall`."""
+    """A server that selects handlers by method name only. Their context is a `ServerCall`."""
 
     def __init__(self, *, options: Options, maximum_concurrent_rpcs: int) -> None:
         self._calls_max = maximum_concurrent_rpcs

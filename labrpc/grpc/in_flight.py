@@ -51,7 +51,7 @@ class PortInFlight:
 
     @property
     def client_share(self) -> float:
-        """The share of the connection limit that clients are using, from 0 to 1."""
+        """The fraction of the connection limit that clients are using, from 0 to 1."""
         return self.clients / self._limits.connections_max
 
     @contextmanager

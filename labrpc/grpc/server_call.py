@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 class ServerCall:
-    """Runs a `grpc.aio` handler, and is the part of `grpc.aio.ServicerContext` that ours use.
+    """Runs a `grpc.aio` handler, and implements the required subset of `ServicerContext`.
 
     As in `grpc.aio`, a streaming handler is cancelled when its client disconnects. A unary handler
     runs to its end instead, which saves one event per call.

@@ -302,8 +302,7 @@ class WireServices:
 
         Args:
             authorize: Called first, and again whenever peers are reauthorized. It raises `Refused`
-            to
-                close the stream.
+                to close the stream.
             feed: Whether `check_feeds` also calls `authorize`.
         """
         try:

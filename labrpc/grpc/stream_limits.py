@@ -16,7 +16,7 @@ from labrpc.grpc.in_flight import PortInFlight
 from labrpc.limits import CLIENT
 
 ADDITIONAL_SHARE_MAX: Final = 0.75
-"""Additional streams are accepted only while less than this share of the limit is in use."""
+"""Additional streams are accepted only while less than this fraction of the limit is in use."""
 
 
 class StreamSlot:

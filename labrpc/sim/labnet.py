@@ -52,7 +52,7 @@ class CallFaults(NamedTuple):
     """Extra delays and duplicates for a call, beyond the faults of the labs' network."""
 
     arrivals: tuple[float, ...] = (0.0,)
-    """The delay in seconds of each copy of the request. Only the first is responded to."""
+    """The delay in seconds of each copy of the request. Only the first gets a response."""
     answer: float = 0.0
     """The delay of the response in seconds. Later faults do not prevent its arrival."""
 

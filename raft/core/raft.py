@@ -84,7 +84,7 @@ class Raft(RaftStatus):
         rng: This replica's RNG, used for election timeouts.
         now: The event loop's time, in seconds.
         shared_timeout: The election timeout shared by the node's replicas, or None to use only
-        `rng`.
+            `rng`.
     """
 
     __slots__ = (
@@ -345,9 +345,7 @@ class Raft(RaftStatus):
         Args:
             context: Identifies the request. This replica must never reuse it, even after a restart.
             piggybacked: On a follower, piggyback the request and its result on regular heartbeats.
-            Only
-                one such request can be pending, so a new one causes the previous one to be
-                rejected.
+                Only one such request can be pending, so a new one rejects the previous one.
         """
         if self._leader is not None:
             self._leader.read(Read(context, self._state.id))

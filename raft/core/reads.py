@@ -22,11 +22,10 @@ The argument also holds if the voters changed after the request was sent. Voters
 a joint membership, which both the old and the new voters must commit. Any later leader would
 therefore have needed the vote of this leader or that follower, in either the old or the new set.
 
-**Piggybacked reads** need no extra messages. The follower attaches the
-request to its heartbeat replies until a heartbeat returns the read index. The leader returns it
-only after a quorum has acknowledged a round that started after the request arrived, so the same
-proof applies. Followers use this to track their staleness at almost no cost
-(`raft/host/staleness.py`).
+**Piggybacked reads** need no extra messages. The follower attaches the request to its heartbeat
+replies until a heartbeat returns the read index. The leader returns it only after a quorum has
+acknowledged a round that started after the request arrived, so the same proof applies. Followers
+use this to track their staleness at almost no cost (`raft/host/staleness.py`).
 """
 
 from collections import deque

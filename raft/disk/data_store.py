@@ -168,7 +168,7 @@ class ReplicaData:
         prefix = self._prefix
         batch: list[LateWrite] = [(prefix + key, value) for key, value in rows]
         batch.append(self._record())
-        self._disk.write(cast(list[Write], batch))  # only a `TakesLateRows` disk gets late rows
+        self._disk.write(cast(list[Write], batch))  # only a `TakesLateRows` disk gets lazy rows
 
     async def flush(self) -> Index:
         """Make the applied state durable and return its index as of the start of the flush."""

@@ -48,9 +48,7 @@ MARK: Final = b"\xf1shardkv large\xff\x01"
 INDEX: Final = b"\xff" * 33
 """The key prefix of index rows. It sorts after every key that callers use."""
 DEAD_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Flush once this many bytes of obsolete files are waiting for a flush before they can be
-deleted.
-"""
+"""Flush once obsolete files, which can be deleted only after a flush, reach this size."""
 DEAD_SECONDS: Final = 600.0
 """Flush after this long if fewer bytes are waiting. Each flush adds about 250 bytes to LevelDB's
 MANIFEST, which is rewritten only at startup. At this interval that is 13 MB per year.

@@ -100,9 +100,7 @@ RUN_BATCH_MIN: Final = 100
 BUFFER_BYTES_MAX: Final = 8 * MIB
 """Buffered writes are submitted to LevelDB when they reach this size."""
 BUFFER_BEHIND_MAX: Final = 4 * BUFFER_BYTES_MAX
-"""Backpressure starts when this many bytes are queued for LevelDB, and ends at
-half as many.
-"""
+"""Backpressure starts when this many bytes are queued for LevelDB, and ends at half as many."""
 RANGE_ROWS: Final = 16
 """A range scan has to check every buffered row. If there are more than this, the buffer is
 submitted first, so that later scans need not check them again.

@@ -1,6 +1,6 @@
 """Measures and frees the dead space of one LevelDB database, off the event loop.
 
-`shardkv/node/compaction.py` decides when to call this. Surveys and compactions run on the
+`shardkv/node/compaction.py` decides when to call this. Estimates and compactions run on the
 database's compaction thread, so neither the event loop nor the writer thread waits for them.
 """
 

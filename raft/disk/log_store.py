@@ -227,7 +227,7 @@ class LogStore:
         return cls(disk, promise_writer, promise.identity, groups, number, boot)
 
     async def put_up_sign(self, sign: int = SIGN, flags: int = 0) -> None:
-        """Raise the directory's format marker (its *sign*) to at least `sign`, and add `flags`.
+        """Raise the directory's format marker to at least `sign`, and add `flags`.
 
         Older versions then report that they are too old before they read any data. They would fail
         on that data in any case.

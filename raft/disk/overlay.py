@@ -12,7 +12,7 @@ from raft.ports import LateRow, LateWrite, Reader, Write
 
 
 class LateOverlay:
-    """Buffers writes on top of a reader, for a disk that `TakesLateRows`."""
+    """Buffers writes on top of a reader, for a disk that implements `TakesLateRows`."""
 
     __slots__ = ("_base", "_get", "_rows")
 
@@ -51,7 +51,7 @@ class LateOverlay:
 
 
 class Overlay(LateOverlay):
-    """An overlay that works with any disk, because it encodes late rows immediately."""
+    """An overlay that works with any disk, because it encodes lazy rows immediately."""
 
     __slots__ = ()
 

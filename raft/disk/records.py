@@ -66,7 +66,7 @@ UUID_BYTES: Final = 16
 NUMBER_MAX: Final = 2**63 - 1
 KINDS: Final = tuple(EntryKind)
 SIGN: Final = 2
-"""The format marker (*sign*) of a directory whose logs an older version cannot read. It is stored
+"""The format marker of a directory whose logs an older version cannot read. It is stored
 as the format of the identity record, which an older version reads first, so that it fails with a
 helpful error.
 """

@@ -24,7 +24,7 @@ from typing import Final, cast
 from raft.ports import LateRow, LateWrite, Write
 
 LATE_BYTES: Final = 1024
-"""The size assumed for a late row, which is not encoded yet."""
+"""The size assumed for a lazy row, which is not encoded yet."""
 LOOKS_UNSORTED: Final = 8
 """A batch is sorted after this many range lookups. Sorting costs as much as a few full scans, and
 most batches are written before then.
@@ -35,7 +35,7 @@ MISSING: Final = bytes(bytearray(b"missing"))  # a sentinel, compared by identit
 class Batch:
     """An immutable set of rows that is written to the database atomically.
 
-    Late rows are encoded when they are read. A value of None marks a delete.
+    Lazy rows are encoded when they are read. A value of None marks a delete.
     """
 
     __slots__ = ("_keys", "_looks", "_rows")
@@ -143,7 +143,7 @@ class WriteBuffer:
 
 
 def materialize(value: bytes | LateRow | None) -> bytes | None:
-    """Encode `value` if it is a late row, and return it unchanged otherwise."""
+    """Encode `value` if it is a lazy row, and return it unchanged otherwise."""
     if value is None or type(value) is bytes:
         return value
     return cast(LateRow, value).encode()

@@ -5,7 +5,7 @@ frame per peer. If each group ran the policy on its own, their rounds would drif
 that spread their writes over three groups would pay for three rounds. The groups therefore hold
 their commands together and propose them together, as one *round*.
 
-A group waits for another group's entry only while the node is *crowded*. A lone client, whose
+A group waits for another group's entry only while the node is *busy*. A lone client, whose
 transaction sends requests to several groups, is not delayed. Neither are the others delayed by a
 group that is slow or has no quorum, because its entries do not count as part of a round.
 """
@@ -17,7 +17,7 @@ from raft.host.group_commit import GroupCommit
 from raft.host.sender import TIMER_SECONDS
 
 CROWD_MIN: Final = 6
-"""The node is crowded if a round answered and gathered this many requests in total."""
+"""The node is busy if a round completed and queued this many requests in total."""
 
 
 class Group(Protocol):
@@ -58,7 +58,7 @@ class Batcher:
         return not self._release_scheduled
 
     def proposed(self, group: Group, now: float, is_quick: bool) -> None:
-        """Record an entry. Other groups wait for it only if its group has been quick lately."""
+        """Record an entry. Other groups wait for it only if its group has been fast lately."""
         self._policy.proposed(now)
         if is_quick:
             self._round.add(group)

@@ -15,7 +15,7 @@ Sleeper = TypeVar("Sleeper")
 
 
 class Deadlines(Generic[Sleeper]):
-    """One recorded deadline per sleeper, at or before its actual deadline."""
+    """One recorded deadline per item, at or before its actual deadline."""
 
     def __init__(self) -> None:
         self._noted: dict[Sleeper, float] = {}
@@ -38,7 +38,7 @@ class Deadlines(Generic[Sleeper]):
             heappush(self._queue, (deadline, next(self._numbers), sleeper))
 
     def take(self, now: float) -> Iterator[Sleeper]:
-        """Remove and yield each sleeper whose recorded deadline has arrived."""
+        """Remove and yield each item whose recorded deadline has arrived."""
         while self._queue and self._queue[0][0] <= now:
             deadline, _, sleeper = heappop(self._queue)
             if self._noted.get(sleeper) == deadline:

@@ -1,7 +1,7 @@
 """The wire format of frames, which batch the messages of all groups between two nodes.
 
-A frame is a checksum followed by a msgpack array that identifies the sender and lists the envelopes
-(parcels):
+A frame is a checksum followed by a msgpack array that identifies the sender and lists the
+envelopes, which error messages call parcels:
 
     CRC-32 of the rest, 4 bytes, big-endian
     [format, cluster ID, sender's node ID, sender's address, whether its disk has free space,
@@ -67,9 +67,7 @@ class FrameCodec:
         self._cluster, self._node, self._address = cluster, node, address
         self._packer = msgpack.Packer(use_bin_type=True)
         self.has_disk_space: Callable[[], bool] = lambda: True
-        """Returns whether this node's disk has free space for client writes. Sent in every
-        frame.
-        """
+        """Returns whether this node's disk has space for client writes. Sent in every frame."""
         self.frames_packed = self.envelopes_packed = 0
 
     def pack(self, envelopes: list[Envelope]) -> bytes:

@@ -325,8 +325,7 @@ class Host:
 
         Args:
             authenticated_as: The sender's authenticated node ID, or "" if it was not authenticated.
-            Messages
-                that claim to be from another node are dropped, because a forged vote or
+                Messages that claim to be from another node are dropped, because a forged vote or
                 acknowledgment would count toward a quorum.
         """
         try:
