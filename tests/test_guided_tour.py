@@ -74,7 +74,7 @@ async def close_clients(clerk, admin):
 @needs_sources
 def test_put_calls_the_functions_of_the_tour_in_order():
     async def scenario():
-        cluster, clerk, admin = await start_cluster()
+        _, clerk, admin = await start_cluster()
         with recorded_calls() as calls:
             await clerk.put("key", "new")
         await close_clients(clerk, admin)
