@@ -57,6 +57,7 @@ from shardkv.client.txn.transaction import (
     transaction,
     written,
 )
+from shardkv.client.txn.transaction_link import TransactionLink
 from shardkv.client.txn.transactions import Transactions
 from shardkv.consistency import (
     ONE,
@@ -97,7 +98,7 @@ from shardkv.protocol.hinted_handoff import (
     original_of,
     sibling_prefix,
 )
-from shardkv.protocol.kv import RowWithTtl, TtlResult
+from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, RowWithTtl, TtlResult
 from shardkv.protocol.lists import Listed
 from shardkv.routing import Routing
 from shardkv.transactions import Add, Checked, Done, Written
@@ -113,7 +114,7 @@ if TYPE_CHECKING:
     from shardkv.client.recipes.leases import Lease
     from shardkv.client.recipes.locks import Lock
     from shardkv.client.txn.large import LargeTransactions
-    from shardkv.client.txn.ttl_client import FineTtlClient, TtlClient
+    from shardkv.client.txn.ttl_client import TtlClient
     from shardkv.client.usage_reports import HotReport, UsageReport
     from shardkv.client.views.async_view import View
     from shardkv.client.views.codecs import Codec
@@ -223,7 +224,7 @@ class Clerk:
         self._transactions: Transactions | None = None
         self._large: LargeTransactions | None = None
         self._ttl: TtlClient | None = None
-        self._fine_ttl: FineTtlClient | None = None
+        self._fine_ttl: TtlClient | None = None
         self._range_deletes: RangeDeletes | None = None
         self._watches: Watches | None = None
         self._hint_nodes: HintNodes | None = None
@@ -1757,7 +1758,9 @@ class Clerk:
             return self._fine_ttl_client() if needs_fine_grained_ttl(writes) else self._ttl_client()
         self._operations.expect_open()
         if self._transactions is None:
-            self._transactions = self._operations.sibling_engine(Transactions)
+            self._transactions = self._operations.sibling_engine(
+                Transactions, KV_2, TransactionLink
+            )
         return self._transactions
 
     async def read_locked(
@@ -1785,7 +1788,7 @@ class Clerk:
         if self._large is None:
             from shardkv.client.txn.large import LargeTransactions  # Imported on first use.
 
-            self._large = self._operations.sibling_engine(LargeTransactions)
+            self._large = self._operations.sibling_engine(LargeTransactions, KV_6, TransactionLink)
         return self._large
 
     def _delete_all(
@@ -1807,18 +1810,18 @@ class Clerk:
         """Return the engine for TTL operations."""
         self._operations.expect_open()
         if self._ttl is None:
-            from shardkv.client.txn.ttl_client import TtlClient  # Imported on first use.
+            from shardkv.client.txn.ttl_client import TtlClient, TtlLink  # Imported on first use.
 
-            self._ttl = self._operations.sibling_engine(TtlClient)
+            self._ttl = self._operations.sibling_engine(TtlClient, KV_3, TtlLink)
         return self._ttl
 
-    def _fine_ttl_client(self) -> "FineTtlClient":
+    def _fine_ttl_client(self) -> "TtlClient":
         """Return the engine for the TTL operations that need feature level 4."""
         self._operations.expect_open()
         if self._fine_ttl is None:
-            from shardkv.client.txn.ttl_client import FineTtlClient
+            from shardkv.client.txn.ttl_client import TtlClient, TtlLink
 
-            self._fine_ttl = self._operations.sibling_engine(FineTtlClient)
+            self._fine_ttl = self._operations.sibling_engine(TtlClient, KV_4, TtlLink)
         return self._fine_ttl
 
     async def _write_one(

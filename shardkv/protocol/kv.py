@@ -88,6 +88,8 @@ KV_4: Final = "kv.4"
 """Like `KV_3`, but also for format 4."""
 KV_6: Final = "kv.6"
 """Like `KV_4`, but also for the large transactions of format 6."""
+LEVELS: Final = {KV_2: 2, KV_3: 3, KV_4: 4, KV_6: 6}
+"""The feature level that a group needs for the commands of each RPC method."""
 
 FORMAT: Final = 1
 OPERATION_OVERHEAD_BYTES: Final = 64

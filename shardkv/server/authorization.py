@@ -61,6 +61,7 @@ from shardkv.protocol.files import is_chunk_key
 from shardkv.protocol.hinted_handoff import KEEP, KEEP_2, HintedOp, decode_question
 from shardkv.protocol.kv import (
     KV,
+    LEVELS,
     BadFrame,
     Denied,
     FailureReason,
@@ -94,7 +95,7 @@ from shardkv.server.chunk_owners import NO_FILE, ChunkOwners
 from shardkv.server.group import GroupServer, marked_shards
 from shardkv.server.invalid_operations import answer_valid_part, valid_part
 from shardkv.server.read_service import ReadService
-from shardkv.server.service import INVALID, LEVELS, StoreService
+from shardkv.server.service import INVALID, StoreService
 from shardkv.server.session_owners import Session, SessionOwners
 from shardkv.types import ABSENT, Answer, Code
 

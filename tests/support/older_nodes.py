@@ -3,8 +3,7 @@
 from collections.abc import Callable
 
 from shardkv.protocol.feature_levels import SPEAKS
-from shardkv.protocol.kv import pack
-from shardkv.server.service import LEVELS
+from shardkv.protocol.kv import LEVELS, pack
 from simulator.node import SimNode
 
 

@@ -110,6 +110,7 @@ class LeaderLink(Link[Pending]):
 
     Args:
         contexts: The W3C `traceparent` of each traced operation. Usually empty.
+        method: The RPC method. A node that does not support it rejects the whole frame.
     """
 
     def __init__(
@@ -119,9 +120,10 @@ class LeaderLink(Link[Pending]):
         rng: Random,
         router: Router,
         contexts: Mapping[Pending, str],
+        method: str = KV,
     ) -> None:
         super().__init__(gid, transport, rng, router)
-        self.method = KV
+        self.method = method
         self._contexts = contexts
         self._leader: Address | None = None
         self._turn = 0  # Round-robin position while the leader is unknown.

@@ -65,7 +65,7 @@ from shardkv.errors import (
     error_of,
     unavailable,
 )
-from shardkv.protocol.kv import Denied, FailureReason, Result
+from shardkv.protocol.kv import KV, Denied, FailureReason, Result
 from shardkv.routing import Routing
 from shardkv.types import LOCKED, Answer, Code, Row, SessionId
 from shardkv.util import forks
@@ -115,6 +115,8 @@ class Operations:
         tracer: Records a span for each operation, or None to disable tracing.
         shared: The state of the client that this engine joins (see `sibling_engine`). It replaces
             `controller`, `routing`, `nodes` and `tracer`.
+        method: The RPC method of the frames that go to leaders.
+        link: The class of the links to leaders, which decides when a frame is sent.
 
     Attributes:
         shared: The state that all engines of this client share.
@@ -133,7 +135,11 @@ class Operations:
         nodes: Callable[[], Sequence[Address]] | None = None,
         tracer: Tracer | None = None,
         shared: SharedState | None = None,
+        method: str = KV,
+        link: type[LeaderLink] = LeaderLink,
     ) -> None:
+        self.method = method
+        self._link_kind = link
         self._transport = transport
         self._cluster = cluster
         self._rng = rng
@@ -176,14 +182,17 @@ class Operations:
         self._closed = False
         self._ending: list[asyncio.Task[None]] = []  # Tasks that are still running after `stop`.
 
-    def sibling_engine(self, kind: type[Kind], transport: Transport | None = None) -> Kind:
+    def sibling_engine(
+        self,
+        kind: type[Kind],
+        method: str = KV,
+        link: type[LeaderLink] = LeaderLink,
+        transport: Transport | None = None,
+    ) -> Kind:
         """Create another engine for this client. Close it before this one.
 
         It shares the `SharedState` but has its own links and sessions, so neither engine blocks the
-        other.
-
-        Args:
-            transport: The new engine's transport. Defaults to that of this engine.
+        other. It uses this engine's transport unless `transport` is given.
         """
         return kind(
             self._transport if transport is None else transport,
@@ -192,6 +201,8 @@ class Operations:
             timeout=self._timeout,
             cluster=self._cluster,
             shared=self.shared,
+            method=method,
+            link=link,
         )
 
     def stop(self) -> None:
@@ -704,15 +715,10 @@ class Operations:
     # Configurations
 
     def _new_link(self, gid: GroupId) -> LeaderLink:
-        members, number = self._members(gid)
-        link = self._links[gid] = LeaderLink(
-            gid,
-            self._transport,
-            self._rng,
-            self._router,
-            self._contexts,
+        link = self._links[gid] = self._link_kind(
+            gid, self._transport, self._rng, self._router, self._contexts, self.method
         )
-        link.members_are(members, number)
+        link.members_are(*self._members(gid))
         return link
 
     def _over(self) -> ShardKVError:

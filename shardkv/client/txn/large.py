@@ -41,7 +41,6 @@ from shardkv.limits import (
     TRANSACTION_OPERATIONS_MAX,
 )
 from shardkv.protocol.commands import BatchWrite, Check, Part, TransactionId
-from shardkv.protocol.kv import KV_6
 from shardkv.transactions import Done
 
 PIECE_OPERATIONS: Final = TRANSACTION_OPERATIONS_MAX
@@ -199,8 +198,6 @@ class LockedRead(LargeCoordinator):
 
 class LargeTransactions(Transactions):
     """The engine for large transactions. Its links are separate, so small ones never wait."""
-
-    _method = KV_6
 
     async def transact(self, pending: TransactionPending, timeout: object) -> Done:
         if self._tracer is not None and pending not in self._contexts:

@@ -34,15 +34,10 @@ AT_ONCE: Final = 3
 
 
 class TransactionLink(LeaderLink):
-    """A leader link for commands that need a newer RPC method.
+    """A leader link for commands that need a newer RPC method."""
 
-    Args:
-        method: The RPC method. A node that does not support it rejects the whole frame.
-    """
-
-    def __init__(self, *args: Any, method: str, **more: Any) -> None:
+    def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
-        self.method = method
         self.held_up = ""
         """Why the group rejects all such frames. Unlike `failure`, redirects do not change it."""
         self.takes = False

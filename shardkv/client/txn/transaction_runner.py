@@ -17,7 +17,6 @@ from typing import Any, Final
 
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId
-from shardkv.client.engine.leader_link import LeaderLink
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import TIMEOUT_SECONDS_MAX, Operations
 from shardkv.client.engine.read_session import ReadSession
@@ -50,10 +49,10 @@ from shardkv.client.txn.transaction import (
     NumberPending,
     PreparePending,
 )
-from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
+from shardkv.client.txn.transaction_link import TransactionLink
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import Commit, Finish, Forget, Settle, TransactionId
-from shardkv.protocol.kv import KV_3, Result
+from shardkv.protocol.kv import Result
 from shardkv.transactions import Done
 from shardkv.types import LOCKED, Answer, Code
 
@@ -71,10 +70,7 @@ _ASK_AGAIN: Final = frozenset(
 
 
 class ControlOperations(Operations):
-    """The request engine for two-phase commit, which retries commands until they are answered."""
-
-    method = KV_3
-    """The RPC method of this engine's frames."""
+    """The engine for two-phase commit. It retries commands over `ControlLink`s until answered."""
 
     def __init__(self, *args: Any, **more: Any) -> None:
         super().__init__(*args, **more)
@@ -183,18 +179,6 @@ class ControlOperations(Operations):
         return "" if link is None else link.recently_held_up
 
     # Overrides of `Operations`
-
-    def _new_link(self, gid: GroupId) -> LeaderLink:
-        link = self._links[gid] = ControlLink(
-            gid,
-            self._transport,
-            self._rng,
-            self._router,
-            self._contexts,
-            method=self.method,
-        )
-        link.members_are(*self._members(gid))
-        return link
 
     def _route(self, pending: Pending) -> None:
         if not isinstance(pending, NumberPending):

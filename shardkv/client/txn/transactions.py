@@ -20,17 +20,16 @@ from labrpc.transport import Transport
 from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP
-from shardkv.client.engine.leader_link import LeaderLink
 from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.txn.coordinator import LINGER_SECONDS, Coordinator
 from shardkv.client.txn.snapshots import STILL_SECONDS, LockedSnapshot, Read
 from shardkv.client.txn.transaction import ControlPending, TransactionPending, refusal
-from shardkv.client.txn.transaction_link import TransactionLink
+from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.client.txn.transaction_runner import ControlOperations, TransactionRunner
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError
 from shardkv.protocol.commands import Settle
-from shardkv.protocol.kv import KV_2, KV_3, Result
+from shardkv.protocol.kv import KV_3, LEVELS, Result
 from shardkv.transactions import Done
 from shardkv.types import Answer, Code, Row
 
@@ -41,10 +40,8 @@ class _Replan(ShardKVError):
 
 @mypyc_attr(allow_interpreted_subclasses=True)
 class Transactions(Operations):
-    """The `Operations` engine for a client's transactions."""
+    """The `Operations` engine for a client's transactions. It needs a `TransactionLink`."""
 
-    _method = KV_2
-    _link_kind: type[TransactionLink] = TransactionLink
     _runner: TransactionRunner | None = None  # Created for the first cross-group transaction.
     _keepalives: ControlOperations | None = None  # Created for the first keepalive.
     _owned_transports: tuple[Transport, ...] = ()  # Closed with this engine.
@@ -140,10 +137,10 @@ class Transactions(Operations):
 
     def _coordination(self) -> TransactionRunner:
         if self._runner is None:
-            control_operations = self.sibling_engine(ControlOperations)
-            control_operations.method = max(KV_3, self._method)
+            method = max(KV_3, self.method, key=LEVELS.__getitem__)
+            control = self.sibling_engine(ControlOperations, method, ControlLink)
             self._runner = TransactionRunner(
-                control_operations, self._keepalive_engine, self._loop, self._budget
+                control, self._keepalive_engine, self._loop, self._budget
             )
         return self._runner
 
@@ -152,21 +149,9 @@ class Transactions(Operations):
         if self._keepalives is None:
             if self.shared.new_transport is not None:
                 self._owned_transports = (self.shared.new_transport(),)
-            self._keepalives = self.sibling_engine(ControlOperations, *self._owned_transports)
-            self._keepalives.method = self._coordination().edge.method
+            method, owned = self._coordination().edge.method, self._owned_transports
+            self._keepalives = self.sibling_engine(ControlOperations, method, ControlLink, *owned)
         return self._keepalives
-
-    def _new_link(self, gid: GroupId) -> LeaderLink:
-        link = self._links[gid] = self._link_kind(
-            gid,
-            self._transport,
-            self._rng,
-            self._router,
-            self._contexts,
-            method=self._method,
-        )
-        link.members_are(*self._members(gid))
-        return link
 
     def _route(self, pending: Pending) -> None:
         if isinstance(pending, TransactionPending) and self._known.routing is not None:

@@ -26,8 +26,6 @@ from shardkv.errors import ONE_SHARD_RULE, NotOneShard
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, IdempotencyKey, Op, RenewTtls
 from shardkv.protocol.kv import (
-    KV_3,
-    KV_4,
     TOO_EARLY,
     BadFrame,
     GetTtl,
@@ -250,10 +248,11 @@ def _only_reads_values(operations: Iterable[Pending]) -> bool:
 
 
 class TtlClient(Transactions):
-    """The `Transactions` engine for a client's TTL operations."""
+    """The `Transactions` engine for a client's TTL operations. It needs a `TtlLink`.
 
-    _method = KV_3
-    _link_kind = TtlLink
+    `KEEP`, sub-second TTLs and reading a value with its TTL need the method `KV_4`.
+    """
+
     _queueing = 0  # Number of long polls in flight.
     _monitor: LeaderMonitor | None = None
 
@@ -289,6 +288,19 @@ class TtlClient(Transactions):
     def submit_get_ttl(self, key: bytes) -> "asyncio.Future[TtlResult]":
         """Start a `get_ttl` and return its future. See `ask`."""
         return self.ask(GetTtlPending(self._loop.create_future(), key), None)
+
+    async def get_with_ttl(self, key: bytes, timeout: object) -> RowWithTtl:
+        """Return the key's value, version and remaining TTL in milliseconds."""
+        row: RowWithTtl = await self.run(
+            GetWithTtlPending(self._loop.create_future(), key), timeout
+        )
+        return row
+
+    def submit_get_with_ttl(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
+        """Start a `get_with_ttl` and return its future. See `ask`."""
+        pending = GetWithTtlPending(self._loop.create_future(), key)
+        pending.gathers = True
+        return self.ask(pending, None)
 
     async def renew_ttls(self, keys: Mapping[bytes, Version], timeout: object) -> Sequence[bytes]:
         """Restart the TTLs of keys in one shard, and return those whose version did not match."""
@@ -354,22 +366,3 @@ class TtlClient(Transactions):
             self._finish(pending, result)
         else:
             super()._answered(gid, pending, result)
-
-
-class FineTtlClient(TtlClient):
-    """The engine for feature level 4: `KEEP`, sub-second TTLs, and reading a value with its TTL."""
-
-    _method = KV_4
-
-    async def get_with_ttl(self, key: bytes, timeout: object) -> RowWithTtl:
-        """Return the key's value, version and remaining TTL in milliseconds."""
-        row: RowWithTtl = await self.run(
-            GetWithTtlPending(self._loop.create_future(), key), timeout
-        )
-        return row
-
-    def submit_get_with_ttl(self, key: bytes) -> "asyncio.Future[RowWithTtl]":
-        """Start a `get_with_ttl` and return its future. See `ask`."""
-        pending = GetWithTtlPending(self._loop.create_future(), key)
-        pending.gathers = True
-        return self.ask(pending, None)
