@@ -313,7 +313,7 @@ def test_rooms_import_from_the_floors_below() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 107), ("*", 150)]
+    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 108), ("*", 151)]
 )
 def test_a_client_loads_no_server(names: str, modules_max: int) -> None:
     """The usual names are cheap to load. All names add the recipes and TLS, but no server."""

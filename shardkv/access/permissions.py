@@ -21,14 +21,14 @@ from typing import Final, NamedTuple
 
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.hinted_handoff import sibling_prefix
+from shardkv.protocol.redis_segments import INFIX
 
 ALL: Final = b""
 """The prefix that matches every key."""
 CHANNELS: Final = b"\0\xffpub{"
 """The prefix that precedes the channel name in the key of a pub/sub message."""
 _APART: Final = (HIDDEN, CHANNELS)
-_LIST: Final = b"/list/"
-_KEPT_FOR: Final = (b"/lock/", _LIST, b"/copy/")
+_KEPT_FOR: Final = (b"/lock/", INFIX, b"/copy/")
 """The suffixes that follow the hash tag in keys stored on behalf of the name in that tag."""
 _TAGS_MAX: Final = 2
 """Maximum nesting of hash tags. Data stored on behalf of the key `{a}` is under `{{a}}`."""
@@ -144,7 +144,7 @@ def _list_of(key: bytes) -> bytes | None:
     for brace in _BRACE.finditer(key):
         depth += 1 if brace[0] == b"{" else -1
         if not depth:
-            return key[1 : brace.start()] if key.startswith(_LIST, brace.end()) else None
+            return key[1 : brace.start()] if key.startswith(INFIX, brace.end()) else None
     return None
 
 

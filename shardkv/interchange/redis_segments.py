@@ -1,34 +1,36 @@
 """Recognizes the rows of large Redis collections in a file, and checks that each one is whole.
 
-A collection's head and its home name each other, and its segments' keys start with its home. The
-formats are defined in `shardkv/redis/data/segments.py`, `values.py` and `legacy_lists.py`. A key's
-name alone proves nothing, because any client may use a name of the same form.
+A collection's head and its home name each other, and its segments' keys start with its home
+(`shardkv/protocol/redis_segments.py`). A key's name alone proves nothing, because any client may
+use a name of the same form.
 """
 
 import re
-from collections.abc import Iterable, Iterator
-from random import Random
 from typing import Any, Final, NamedTuple
-from zlib import crc32
 
 import msgpack
 
-from shardkv.limits import KEY_BYTES_MAX
+from shardkv.protocol.redis_legacy_lists import Parts, SegmentRange
+from shardkv.protocol.redis_segments import (
+    DECODE_ERRORS,
+    LEGACY_HEAD,
+    MARK,
+    NODE,
+    TREE_HEAD,
+    parse_segment_key,
+)
+from shardkv.protocol.redis_segments import new_home as new_home
+from shardkv.protocol.redis_segments import segment_key as segment_key
 
-_MARK: Final = b"\xc1redis1"
-_KEY: Final = re.compile(rb"(\{.*\}/list/[0-9a-f]{16})(?:/([0-9]{1,19}))?", re.DOTALL)
-_LEGACY_LIST: Final = _MARK + b"\x94\xa5LHOME"
 _BEFORE_HOME: Final = re.compile(
-    rb"%b|%b\x96\xa4TREE\xc4.(?:hash|set|zset|list|stream)" % (_LEGACY_LIST, _MARK), re.DOTALL
+    rb"%b|%b\xc4.(?:hash|set|zset|list|stream)" % (LEGACY_HEAD, TREE_HEAD), re.DOTALL
 )
 """The start of a head, which continues with its home and its own key."""
 _SEGMENT: Final = re.compile(
-    _MARK + rb"(?:\x92\xa4NODE|(?:[\x91-\x9f]|\xdc..|\xdd....)\xa5RPUSH)", re.DOTALL
+    rb"%b|%b(?:[\x91-\x9f]|\xdc..|\xdd....)\xa5RPUSH" % (NODE, MARK), re.DOTALL
 )
 """The start of a tree node, or of a list segment of version 0.3.0."""
-_BRANCH: Final = _MARK + b"\x92\xa4NODE\x92"
-_NAME_BYTES_MAX: Final = KEY_BYTES_MAX - len("{}/list//") - 16 - 19
-_DECODE_ERRORS: Final = (ValueError, TypeError, LookupError, msgpack.UnpackException)
+_BRANCH: Final = NODE + b"\x92"
 _UNREADABLE: Final = -1
 """Stands for the segments of a malformed head or branch. No segment has this number."""
 
@@ -49,10 +51,13 @@ class Head(NamedTuple):
         """Return the numbers of the segments that the head itself refers to."""
         try:
             first, *rest = _unpacker(self.after)
-            if self.before == _LEGACY_LIST:
-                return _legacy_children(rest)
+            if self.before == LEGACY_HEAD:
+                replayed = Parts()
+                for verb, *args in rest:
+                    replayed.replay(verb, args)
+                return [part.number for part in replayed.parts if isinstance(part, SegmentRange)]
             return [number for root in first for number in _node_children(root)]
-        except _DECODE_ERRORS:
+        except DECODE_ERRORS:
             return [_UNREADABLE]
 
 
@@ -102,7 +107,7 @@ def parse_head(value: bytes) -> Head | None:
     fields = _unpacker(value[start.end() :])
     try:
         home, _owner = fields.unpack(), fields.unpack()
-    except _DECODE_ERRORS:  # Another program wrote these bytes.
+    except DECODE_ERRORS:  # Another program wrote these bytes.
         return None
     if not isinstance(home, bytes) or home_of_key(home) != home:
         return None
@@ -111,24 +116,14 @@ def parse_head(value: bytes) -> Head | None:
 
 def parse_segment(key: bytes, value: bytes) -> tuple[bytes, int] | None:
     """Return the home and the number of a segment, or None for any other row."""
-    found = _KEY.fullmatch(key) if _SEGMENT.match(value) else None
-    return None if found is None or found[2] is None else (found[1], int(found[2]))
+    found = parse_segment_key(key) if _SEGMENT.match(value) else None
+    return None if found is None or found[1] is None else (found[0], found[1])
 
 
 def home_of_key(key: bytes) -> bytes | None:
     """Return the home if the key has the form of a segment or a home."""
-    found = _KEY.fullmatch(key)
-    return None if found is None else found[1]
-
-
-def new_home(key: bytes, rng: Random) -> bytes:
-    """Return a random home for a collection at `key`, with the checksum that a gateway adds."""
-    start = b"{%b}/list/%010x" % (key[:_NAME_BYTES_MAX], rng.getrandbits(40))
-    return start + b"%06x" % (crc32(start) & 0xFFFFFF)
-
-
-def segment_key(home: bytes, number: int) -> bytes:
-    return b"%b/%d" % (home, number)
+    found = parse_segment_key(key)
+    return None if found is None else found[0]
 
 
 def _unpacker(data: bytes) -> Any:
@@ -141,64 +136,11 @@ def _segment_children(value: bytes) -> list[int]:
     if not value.startswith(_BRANCH):
         return []
     try:
-        return _node_children(_unpacker(value[len(_MARK) :]).unpack()[1])
-    except _DECODE_ERRORS:
+        return _node_children(_unpacker(value[len(NODE) :]).unpack())
+    except DECODE_ERRORS:
         return [_UNREADABLE]
 
 
 def _node_children(node: Any) -> list[int]:
     height, children, *_ = node
     return [int(child[3]) for child in children] if height else []
-
-
-_Run = tuple[int | None, int]
-"""Consecutive items of a 0.3.0 list: their segment, or None if they are inline, and their count."""
-
-
-def _legacy_children(effects: Iterable[Any]) -> list[int]:
-    """Replay the effects of a 0.3.0 list, and return the segments that still hold items."""
-    runs: list[_Run] = []
-    length = 0
-    for effect in effects:
-        for at, gone, new in _splices(effect, length):
-            if at == length:
-                runs.append(new)
-            else:
-                runs = [*_between(runs, 0, at), new, *_between(runs, at + gone, length)]
-            length += new[1] - gone
-    return [int(number) for number, _ in runs if number is not None]
-
-
-def _splices(effect: Any, length: int) -> Iterator[tuple[int, int, _Run]]:
-    """Yield where an effect removes items, how many it removes, and what replaces them."""
-    match effect:
-        case "LPUSH", *items:
-            yield 0, 0, (None, len(items))
-        case "RPUSH", *items:
-            yield length, 0, (None, len(items))
-        case "LPOP", gone:
-            yield 0, gone, (None, 0)
-        case "RPOP", gone:
-            yield length - gone, gone, (None, 0)
-        case "LPUT", at, gone, *items:
-            yield at, gone, (None, len(items))
-        case "LCUT", at, count, number:
-            yield at, count, (number, count)
-        case "RPIECES", *ranges:
-            for number, start, stop in zip(ranges[::3], ranges[1::3], ranges[2::3], strict=True):
-                yield length, 0, (number, stop - start)
-                length += stop - start
-        case _:
-            raise ValueError("not an effect of a list")
-
-
-def _between(runs: Iterable[_Run], start: int, stop: int) -> list[_Run]:
-    """Return the runs of the items from `start` up to `stop`, with equal neighbors joined."""
-    found: list[_Run] = []
-    at = 0
-    for number, count in runs:
-        if (kept := min(stop, at + count) - max(start, at)) > 0:
-            joined = found.pop()[1] if found and found[-1][0] == number else 0
-            found.append((number, joined + kept))
-        at += count
-    return found

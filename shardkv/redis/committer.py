@@ -17,11 +17,11 @@ from shardkv.errors import (
     ShardKVError,
     VersionMismatch,
 )
+from shardkv.protocol.redis_segments import is_immutable, is_segment_key, parse_segment_key
 from shardkv.redis import segment_gc
 from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of
 from shardkv.redis.data.rows import ReadRow, is_loaded
-from shardkv.redis.data.segments import is_immutable, is_segment_key, parse_segment_key
 from shardkv.redis.segment_staging import stage, staged_homes
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock

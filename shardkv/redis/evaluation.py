@@ -4,6 +4,7 @@ import logging
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis.commands.blocking import WouldBlock
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import REPLY_BYTES_MAX, ErrorReply, Reply, estimate_size
@@ -15,7 +16,6 @@ from shardkv.redis.data.rows import (
     SegmentMissing,
     store_key,
 )
-from shardkv.redis.data.segments import is_segment_key
 
 log = logging.getLogger("shardkv.redis")
 LOOSE: Final = frozenset({"exists", "mget", "touch"})

@@ -28,6 +28,7 @@ from typing import Final
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import RetryPolicy, next_turn
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, TRANSACTION_OPERATIONS_MAX
+from shardkv.protocol.redis_segments import is_immutable
 from shardkv.redis.commands.table import Call
 from shardkv.redis.committer import Committer, contended_keys, defer_deletes
 from shardkv.redis.contention_backoff import ContentionBackoff
@@ -42,7 +43,6 @@ from shardkv.redis.data.rows import (
     is_loaded,
     store_key,
 )
-from shardkv.redis.data.segments import is_immutable
 from shardkv.redis.data.values import is_segmented
 from shardkv.redis.evaluation import execute_calls, keys_to_read
 from shardkv.redis.locked_reads import holds, read_locked

@@ -14,12 +14,12 @@ from shardkv.errors import CheckFailed, ValueTooLong
 from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.protocol.files import HEAD
 from shardkv.protocol.kv import RowWithTtl, TtlResult
+from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.commands.strings import checked_value, integer, parse_expiry
 from shardkv.redis.commands.table import Call
 from shardkv.redis.counters import Counters
 from shardkv.redis.data.replies import OK, Reply
 from shardkv.redis.data.rows import ReadRow, Rows, store_key
-from shardkv.redis.data.segments import MARK
 from shardkv.redis.evaluation import execute_calls, overwrites
 from shardkv.redis.value_cache import ValueCache
 from shardkv.transactions import Version, Written

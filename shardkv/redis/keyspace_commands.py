@@ -19,13 +19,13 @@ from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
 from shardkv.protocol.access import Identity
 from shardkv.protocol.lists import Listed
+from shardkv.protocol.redis_segments import homes_of, is_segment_key
 from shardkv.redis.commands.arguments import cursor_of
 from shardkv.redis.commands.strings import SYNTAX, integer
 from shardkv.redis.commands.table import check_arity
 from shardkv.redis.data.matching import matcher
 from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.data.rows import DATABASES, LISTINGS, ReadRow, store_key
-from shardkv.redis.data.segments import homes_of, is_segment_key
 from shardkv.redis.data.values import type_of_data
 from shardkv.redis.segment_gc import may_list, sweep
 

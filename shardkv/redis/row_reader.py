@@ -10,10 +10,10 @@ from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import TooStale
 from shardkv.file_errors import IsAFile
 from shardkv.limits import MIB
+from shardkv.protocol.redis_segments import is_immutable
 from shardkv.redis.data.pubsub_messages import MESSAGES, channel_of
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import LISTINGS, ReadRow
-from shardkv.redis.data.segments import is_immutable
 from shardkv.redis.data.values import Segment
 from shardkv.redis.transaction import extra_seconds
 from shardkv.redis.value_cache import ValueCache

@@ -15,10 +15,10 @@ from contextlib import suppress
 from typing import Final
 
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, MIB
+from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis.commands import lua  # Import eagerly, so that startup fails if Lua is missing.
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow, Rows, RunResult
-from shardkv.redis.data.segments import is_segment_key
 from shardkv.redis.evaluation import execute_calls
 from shardkv.redis.script_frames import (
     HEAD,

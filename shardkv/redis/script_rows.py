@@ -12,9 +12,9 @@ from typing import Final, TypeAlias
 
 from shardkv.errors import ShardKVError
 from shardkv.limits import MIB
+from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import LISTINGS, ReadRow, is_loaded
-from shardkv.redis.data.segments import is_segment_key
 from shardkv.redis.script_frames import RowRequest
 from shardkv.transactions import Version
 

@@ -13,7 +13,7 @@ from shardkv.client.import_export import RowToExport
 from shardkv.errors import Unavailable
 from shardkv.interchange.redis_segments import parse_head
 from shardkv.protocol.lists import Listed
-from shardkv.redis.data.segments import segment_key
+from shardkv.protocol.redis_segments import segment_key
 from shardkv.redis.data.values import decode_value
 from shardkv.redis.segment_gc import Branches, reachable
 from shardkv.util.text import quoted

@@ -33,13 +33,8 @@ from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidArgument, NotAllowed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.redis.data.segments import (
-    decode_segment,
-    is_home_of,
-    name_in,
-    parse_segment_key,
-    segment_key,
-)
+from shardkv.protocol.redis_segments import is_home_of, name_in, parse_segment_key, segment_key
+from shardkv.redis.data.segments import decode_segment
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.tree import Branch
 from shardkv.redis.data.values import CorruptValue, decode_value

@@ -13,7 +13,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.limits import KIB, MIB
-from shardkv.redis.data.segments import parse_segment_key
+from shardkv.protocol.redis_segments import parse_segment_key
 from shardkv.transactions import Version, Written
 from shardkv.types import Put
 

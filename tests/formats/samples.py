@@ -61,14 +61,13 @@ from shardctrler.types import (
 )
 from shardkv.hinted_handoff import rows as hinted_rows
 from shardkv.hinted_handoff.writes import DedupId, Hint, KeyHints, sibling_key
-from shardkv.protocol import admin, hinted_handoff, kv, usage, views
+from shardkv.protocol import admin, hinted_handoff, kv, redis_segments, usage, views
 from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, decode_answer, encode
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
 from shardkv.protocol.range_delete_codec import StepResult, decode_step, encode_step
+from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data import pubsub_messages as published
-from shardkv.redis.data import segments
-from shardkv.redis.data.segments import MARK
 from shardkv.redis.data.values import decode_value, pack_effects
 from shardkv.statemachine import rows, two_phase_commit
 from shardkv.statemachine.key_history import KeyHistory
@@ -598,8 +597,8 @@ def _on_disk() -> dict[str, Sample]:
         },
         **redis_samples.samples(),
         "name of a piece of a long list": (
-            segments.segment_key(segments.homes_of(b"q") + b"00000000000000ff", 7),
-            segments.parse_segment_key,
+            redis_segments.segment_key(redis_segments.homes_of(b"q") + b"00000000000000ff", 7),
+            redis_segments.parse_segment_key,
             (b"{q}/list/00000000000000ff", 7),
         ),
         "key of a published message": (

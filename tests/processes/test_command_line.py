@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.redis.data.segments import MARK
+from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data.values import pack_effects
 from tests.support.processes import PROGRAM, Cluster, environment, running
 from tests.support.seeds import some

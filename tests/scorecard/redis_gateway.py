@@ -100,7 +100,7 @@ _ROWS = (
     (
         "Q35", "garbage collection deletes any key with the name of a home",
         "segment_ownership.py::test_native_keys_in_the_form_of_segments_are_never_changed",
-        "data.segments", " and home == _with_checksum(home[:-6])", "",
+        "..protocol.redis_segments", " and home == _with_checksum(home[:-6])", "",
     ),
 )  # fmt: skip
 

@@ -5,17 +5,13 @@ from typing import Any
 
 import pytest
 
+from shardkv.protocol.redis_segments import is_segment_key, parse_segment_key, segment_key
 from shardkv.redis.commands.table import Call, call
 from shardkv.redis.data import tree, tree_flush, values
 from shardkv.redis.data.pubsub_messages import MESSAGES
 from shardkv.redis.data.replies import encode
 from shardkv.redis.data.rows import ReadRow, Rows
-from shardkv.redis.data.segments import (
-    decode_segment,
-    is_segment_key,
-    parse_segment_key,
-    segment_key,
-)
+from shardkv.redis.data.segments import decode_segment
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.values import CorruptValue, decode_value
 from shardkv.redis.evaluation import execute_calls, keys_to_read

@@ -6,8 +6,8 @@ from typing import Any, Final
 import pytest
 
 from shardkv.client.clerk import Clerk
+from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis import committer, segment_staging
-from shardkv.redis.data.segments import is_segment_key
 from tests.support.redis_cluster import Client
 from tests.support.redis_keys import needed, use_tiny_segments
 

@@ -5,9 +5,9 @@ from decimal import Decimal, InvalidOperation, localcontext
 from typing import Final
 
 from shardkv.limits import INTEGER_MAX, TTL_SECONDS_MAX, VALUE_BYTES_MAX
+from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data.replies import OK, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
-from shardkv.redis.data.segments import MARK
 from shardkv.types import KEEP, Keep
 
 SYNTAX: Final = "ERR syntax error"

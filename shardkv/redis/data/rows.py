@@ -27,11 +27,11 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 import msgpack
 
 from shardkv.limits import TTL_SECONDS_MIN
+from shardkv.protocol.redis_segments import homes_of, is_segment_key, parse_segment_key, segment_key
 from shardkv.redis.data.pubsub_messages import MESSAGE_SECONDS, prefix_of, stored
 from shardkv.redis.data.read_ahead import leaves_ahead
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.segment_writes import SegmentWrites
-from shardkv.redis.data.segments import homes_of, is_segment_key, parse_segment_key, segment_key
 from shardkv.redis.data.structures import CHANGED, WRONG_TYPE, Value
 from shardkv.redis.data.tree import Node
 from shardkv.redis.data.values import (

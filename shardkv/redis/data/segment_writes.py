@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from functools import cached_property
 from random import Random
 
-from shardkv.redis.data.segments import new_home, segment_key
+from shardkv.protocol.redis_segments import new_home, segment_key
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.tree_flush import flush
 from shardkv.redis.data.values import encode_head

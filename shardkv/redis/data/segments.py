@@ -1,97 +1,20 @@
-"""The keys and the encoding of segments, which hold the tree nodes of a large collection.
+"""Converts tree nodes to and from segments (`shardkv/protocol/redis_segments.py`)."""
 
-    jobs                    the head: the collection's type, its home and the roots of its trees
-    {jobs}/list/ID          the *home*, whose value is the key that holds the head now
-    {jobs}/list/ID/NUMBER   a segment
-
-The keys say `list` for every type, because permissions and version 0.3.0 recognize that form. ID
-and NUMBER are random, so that concurrent writers never choose the same key. The last six digits of
-a new ID are a checksum (`new_home`), which readers ignore.
-
-**Crash safety.** A stored head always has all of its segments. This holds because a segment is
-written no later than the commit that makes the head refer to it, and is deleted no earlier than the
-commit that drops the reference. Any leftover segment belongs to no collection, and `segment_gc.py`
-deletes it.
-
-**Segments need no version checks.** They are immutable, and their keys are never reused. The head's
-version therefore stands for the whole collection, and a reader that has read the head may read its
-segments at any later time. If a segment is missing, the collection has changed.
-"""
-
-import re
-from random import Random
 from typing import Any, Final
-from zlib import crc32
 
 import msgpack
 
-from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from shardkv.limits import VALUE_BYTES_MAX
+from shardkv.protocol.redis_segments import DECODE_ERRORS, MARK, NODE
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.tree import Branch, Child, Leaf, Node, Span
 
-MARK: Final = b"\xc1redis1"
-"""Prefix of non-string values. Neither UTF-8 text nor MessagePack data starts with 0xc1."""
 HEIGHT_MAX: Final = 32
-NAME_BYTES_MAX: Final = KEY_BYTES_MAX - len("{}/list//") - 16 - 19
-"""A segment's key contains at most this much of the name. The home's value has the whole name."""
-DECODE_ERRORS: Final = (ValueError, TypeError, LookupError, OverflowError, msgpack.UnpackException)
-"""What decoding raises for bytes that another program wrote."""
-_NAME: Final = re.compile(rb"(\{.*\}/list/[0-9a-f]{16})(?:/([0-9]{1,19}))?", re.DOTALL)
-
-
-def is_segment_key(name: bytes) -> bool:
-    """Return whether this is the key of a segment or a home."""
-    return name[:1] == b"{" and _NAME.fullmatch(name) is not None
-
-
-def is_immutable(name: bytes) -> bool:
-    """Return whether this is the key of a segment, which unlike a home is written only once."""
-    return (parsed := parse_segment_key(name)) is not None and parsed[1] is not None
-
-
-def parse_segment_key(name: bytes) -> tuple[bytes, int | None] | None:
-    """Parse a key into its home and its segment number.
-
-    The number is None for a home itself. The result is None for any other key.
-    """
-    found = _NAME.fullmatch(name) if name[:1] == b"{" else None
-    return found and (found[1], None if found[2] is None else int(found[2]))
-
-
-def homes_of(name: bytes) -> bytes:
-    """Return the key prefix of the homes of all collections that were segmented at this key."""
-    return b"{%b}/list/" % name[:NAME_BYTES_MAX]
-
-
-def name_in(home: bytes) -> bytes:
-    """Return the key at which a home's collection was segmented, cut to `NAME_BYTES_MAX`."""
-    return home[1 : home.rindex(b"}/list/")]
-
-
-def new_home(name: bytes, rng: Random) -> bytes:
-    """Return a random home for the collection at this key, which `is_home_of` recognizes."""
-    return _with_checksum(homes_of(name) + b"%010x" % rng.getrandbits(40))
-
-
-def is_home_of(home: bytes, name: bytes) -> bool:
-    """Return whether `new_home` made this home for this key.
-
-    A home's value is only a key, so its content cannot tell it from another program's row.
-    """
-    return home[:-16] == homes_of(name) and home == _with_checksum(home[:-6])
-
-
-def _with_checksum(start: bytes) -> bytes:
-    return start + b"%06x" % (crc32(start) & 0xFFFFFF)
-
-
-def segment_key(home: bytes, number: int) -> bytes:
-    return b"%b/%d" % (home, number)
 
 
 def encode_segment(node: Node) -> bytes:
     """Encode a node whose children are all stored. Raise `ErrorReply` if it is too long."""
-    data: bytes = MARK + msgpack.packb(("NODE", node_fields(node)))
+    data: bytes = NODE + msgpack.packb(node_fields(node))
     if len(data) > VALUE_BYTES_MAX:
         raise ErrorReply(
             f"ERR value too long: an element of a collection must fit in {VALUE_BYTES_MAX} bytes"

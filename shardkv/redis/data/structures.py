@@ -33,7 +33,7 @@ class Value:
         room: Compaction is considered when the stored size exceeds this many bytes.
         few: Compaction is also considered when the member count drops below this number.
         trees: The trees that hold the value's elements once it is segmented.
-        home: The prefix of the segments' keys (`segments.py`), or empty for a small value.
+        home: The prefix of the segments' keys (`redis_segments.py`), or empty for a small value.
         owner: The store key that the segments belong to.
     """
 

@@ -17,18 +17,17 @@ import msgpack
 
 from shardkv.limits import KIB, VALUE_BYTES_MAX
 from shardkv.protocol.files import HEAD as FILE_HEAD
+from shardkv.protocol.redis_segments import (
+    DECODE_ERRORS,
+    LEGACY_HEAD,
+    MARK,
+    TREE_HEAD,
+    parse_segment_key,
+)
 from shardkv.redis.data import legacy_lists
 from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import ErrorReply
-from shardkv.redis.data.segments import (
-    DECODE_ERRORS,
-    MARK,
-    decode_segment,
-    node_fields,
-    node_from,
-    parse_segment_key,
-    unpack,
-)
+from shardkv.redis.data.segments import decode_segment, node_fields, node_from, unpack
 from shardkv.redis.data.stream import Stream
 from shardkv.redis.data.structures import (
     CHANGED,
@@ -53,8 +52,6 @@ HEAD_BYTES_MAX: Final = 896 * KIB
 KINDS: Final = (Hash, Set, SortedSet, List, Stream)
 _KIND_OF_VERB: Final[Mapping[str, type[Value]]] = {v: kind for kind in KINDS for v in kind.verbs}
 _KIND_OF_NAME: Final[Mapping[bytes, type[Value]]] = {kind.kind: kind for kind in KINDS}
-_HEAD: Final = MARK + b"\x96\xa4TREE"
-_LEGACY_LIST: Final = MARK + b"\x94\xa5LHOME"
 
 
 class CorruptValue(Value):
@@ -108,7 +105,7 @@ class Segment(Value):
 
 def is_segmented(data: bytes | None) -> bool:
     """Return whether a stored value may have segments."""
-    return data is not None and data.startswith((_HEAD, _LEGACY_LIST))
+    return data is not None and data.startswith((TREE_HEAD, LEGACY_HEAD))
 
 
 def pack_effects(effects: Iterable[Effect]) -> bytes:
@@ -153,9 +150,9 @@ def decode_value(data: bytes) -> Any:
 
 
 def _decode_collection(data: bytes) -> Value:
-    if data.startswith(_LEGACY_LIST):
+    if data.startswith(LEGACY_HEAD):
         return legacy_lists.decode_list(unpack_effects(data))
-    if data.startswith(_HEAD):
+    if data.startswith(TREE_HEAD):
         _, kind, home, owner, roots, effects = unpack(data)
         expect_texts((home, owner))
         if not home or any(verb not in ("LENDS", *Stream.metadata_verbs) for verb, *_ in effects):

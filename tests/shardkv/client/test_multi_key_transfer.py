@@ -21,7 +21,7 @@ from shardkv.protocol.files import HEAD, HIDDEN
 from shardkv.protocol.hinted_handoff import ID_BYTES
 from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import Listed
-from shardkv.redis.data.segments import MARK, is_segment_key
+from shardkv.protocol.redis_segments import MARK, is_segment_key
 from shardkv.redis.data.values import decode_value, pack_effects
 from shardkv.types import Version
 from tests.support.redis_keys import Keys, needed

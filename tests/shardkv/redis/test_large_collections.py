@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from shardkv.limits import KEY_BYTES_MAX
+from shardkv.protocol.redis_segments import MARK, is_segment_key
 from shardkv.redis import committer, evaluation, row_reader, segment_gc
 from shardkv.redis.commands.table import Call
-from shardkv.redis.data.segments import MARK, is_segment_key
 from shardkv.redis.data.values import pack_effects
 from shardkv.redis.segment_export import SegmentExporter
 from tests.support.redis_cluster import World, played, story

@@ -5,10 +5,10 @@ from random import Random
 
 import pytest
 
-from shardkv.interchange import redis_segments
+from shardkv.protocol.redis_segments import MARK, homes_of, is_home_of, new_home
 from shardkv.redis import segment_gc
 from shardkv.redis.data import segment_writes
-from shardkv.redis.data.segments import MARK, encode_segment, homes_of, is_home_of
+from shardkv.redis.data.segments import encode_segment
 from shardkv.redis.data.tree import Leaf
 from tests.support.redis_cluster import World, played, story
 from tests.support.redis_large import (
@@ -94,8 +94,8 @@ async def test_a_home_that_outlives_all_its_segments_is_collected(world: World) 
 
 
 @pytest.mark.parametrize("name", [b"k", b"}/list/", b"x" * 4096], ids=lambda name: repr(name)[:9])
-def test_the_collector_recognizes_the_homes_that_an_import_creates(name: bytes) -> None:
-    home = redis_segments.new_home(name, Random(1))
+def test_the_collector_recognizes_a_new_home_only_for_its_own_key(name: bytes) -> None:
+    home = new_home(name, Random(1))
 
     assert is_home_of(home, name) and not is_home_of(home, b"other")
 

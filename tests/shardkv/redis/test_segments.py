@@ -9,13 +9,13 @@ import pytest
 
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, VALUE_BYTES_MAX
+from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis import committer, evaluation, segment_gc, segment_staging
 from shardkv.redis.commands import keys
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data import values
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow, Rows
-from shardkv.redis.data.segments import is_segment_key
 from shardkv.redis.data.values import decode_value
 from shardkv.types import Put
 from tests.support.redis_cluster import Client, World, played, story

@@ -6,8 +6,9 @@ from random import Random
 import msgpack
 import pytest
 
+from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data import tree_flush
-from shardkv.redis.data.segments import MARK, decode_segment, node_fields, node_from, unpack
+from shardkv.redis.data.segments import decode_segment, node_fields, node_from, unpack
 from shardkv.redis.data.tree import Branch, Tree
 from tests.support.redis_keys import use_tiny_segments
 from tests.support.seeds import some

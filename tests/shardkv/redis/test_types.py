@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
+from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.commands import bits, keys, strings
 from shardkv.redis.commands.table import COMMANDS, Call
 from shardkv.redis.data.replies import ErrorReply
-from shardkv.redis.data.segments import MARK
 from shardkv.redis.data.values import lines
 from shardkv.redis.scripts import SCRIPTS
 from tests.support.redis_keys import Keys, session, told

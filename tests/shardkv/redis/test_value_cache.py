@@ -6,9 +6,9 @@ import tracemalloc
 import pytest
 
 from shardkv.limits import MIB
+from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.rows import ReadRow
-from shardkv.redis.data.segments import MARK
 from shardkv.redis.data.values import Segment, decode_value
 from shardkv.redis.value_cache import ValueCache
 from tests.support.redis_keys import Keys

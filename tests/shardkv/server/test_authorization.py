@@ -40,8 +40,8 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.files import HIDDEN, Record, chunk_key, decode_head, note_key, record_key
 from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
+from shardkv.protocol.redis_segments import homes_of
 from shardkv.redis.data.pubsub_messages import message_key_prefix, prefix_of
-from shardkv.redis.data.segments import homes_of
 from shardkv.statemachine.rows import owner_key
 from shardkv.transactions import Add, AtLeast, Value
 from shardkv.types import DONE, KEEP, Answer, Code, Put
