@@ -94,7 +94,7 @@ class HintedWriteQueue:
 
     Attributes:
         is_stopping: Whether the node is shutting down, so that remote clients should use another
-            one.
+            node.
         counts: The number of writes that were hinted ("kept"), were applied to their key
             ("delivered") or became siblings ("copied"), and of deletes among the siblings
             ("dropped").

@@ -561,11 +561,11 @@ class NodeHealth(NamedTuple):
 
 
 BALANCE: Final = "admin.balance"
-"""Asks the controller's leader how even the cluster is. Versions up to 0.5.0 lack it."""
+"""The RPC that returns a `BalanceReport`. Versions up to 0.5.0 lack it."""
 
 
 class Peak(NamedTuple):
-    """The node with the largest share of something."""
+    """The node with the largest share of the shards, the load or the data."""
 
     kind: str  # "shards", "load" or "data"
     node: str

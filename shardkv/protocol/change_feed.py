@@ -16,7 +16,7 @@ every write that was acknowledged before the request. To continue, the client se
 the part's epoch as its next position. `causal_tokens.py` defines epochs.
 
 A position without an epoch means *from now on*: the leader responds immediately with the current
-position. Code 109 (FORGOTTEN) means that the leader no longer has the changes after the position,
+position. Code 109 (`HistoryLost`) means that the leader no longer has the changes after that point,
 so the client must list the keys again. Version 0 means that the key does not exist. A value that
 does not fit in the response is omitted, leaving a version and nil, and the client must read it
 separately.

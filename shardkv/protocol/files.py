@@ -1,9 +1,9 @@
 """The storage format of large files, which consist of ordinary keys.
 
     the file's own key     its *head*: the file's size and the location of its data
-    HIDDEN c/ID/NUMBER     a *chunk*: up to 512 KiB of data and a checksum (the *seal*)
+    HIDDEN c/ID/NUMBER     a *chunk*: up to 512 KiB of data and a checksum
     HIDDEN f/ID            its *record*: the file's key and the number of chunks
-    HIDDEN n/NAME          a *note*: identifies the content written under an idempotency key
+    HIDDEN n/NAME          an *idempotency record*: identifies the content written under that key
 
 `ID` is 128 random bits in hexadecimal, generated each time a file is written. Chunks are therefore
 immutable, and their keys spread them over all shards. `shardkv/client/recipes/files.py` describes
@@ -91,7 +91,7 @@ class IdempotencyRecord(NamedTuple):
 
 
 def decode_note(value: bytes) -> IdempotencyRecord:
-    """Decode a note. Raise `FileDamaged` if it is invalid."""
+    """Decode an idempotency record. Raise `FileDamaged` if it is invalid."""
     _, digest, size = _fields(value, 3)
     return IdempotencyRecord(digest, size)
 

@@ -3,8 +3,8 @@
 =============  ============================================================================
 method         request and response
 =============  ============================================================================
-`keep`         [format, act, key, value or nil, timeout in ms];
-               [format, end, version, value or nil, node, why]
+`keep`         [format, op, key, value or nil, timeout in ms];
+               [format, status, version, value or nil, node, reason]
 `keep.2`       as `keep`, followed by [version, horizon], [writer, counter];
                as `keep`, followed by [version, horizon], last change or nil
 `keep.about`   `Nothing`; `HintQueueStatus`, encoded as in `admin.py`
@@ -62,7 +62,7 @@ class HintedStatus(IntEnum):
     REFUSED = 4  # the write was not applied
     UNKNOWN = 5  # the write may have been applied
     SUPERSEDED = 6  # `keep.2` only: the client has a later write than this write or value
-    FORKED = 7  # `keep.2` only: like KEPT, and the write's stamp is now `Stamp.forked()`
+    FORKED = 7  # `keep.2` only: like `KEPT`, and the write's stamp is now `Stamp.forked()`
 
 
 class Question(NamedTuple):

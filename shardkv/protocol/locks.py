@@ -7,7 +7,7 @@ turn with `queue`:
 
 =========  ============================================================================
 request    [format, gid, config number, wait_ms, prefix, key]
-response   [format, status, standing]
+response   [format, status, the key's `QueueStatus`]
 =========  ============================================================================
 
 The keys that start with `prefix` form a queue, ordered by version. They are all in the same shard

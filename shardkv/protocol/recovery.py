@@ -69,7 +69,7 @@ class SurvivingReplica(NamedTuple):
     commit: int  # the highest commit index that it knows
     applied: int
     leads: int  # 1 if it believes that it is the leader
-    leader: str  # the leader that it hears from; "" if none
+    leader: str  # the leader that it is in contact with; "" if none
     stopped: str
     voters: tuple[Voter, ...]
     outgoing: tuple[Voter, ...]  # not empty if the group was in joint consensus

@@ -58,8 +58,7 @@ class TransactionResolver:
 
     Args:
         control_operations: Returns the node's client for resolution. It is a dedicated client,
-        because a
-            shared one could be saturated by callers that wait for the locked keys.
+            because a shared one could be saturated by callers that wait for the locked keys.
     """
 
     def __init__(

@@ -206,7 +206,7 @@ class AuthorizingService:
 
         Returns:
             Three mappings by position in the frame: the results of denied operations, the commands
-                that need further lookups, and the keys of the file chunks being read.
+            that need further lookups, and the keys of the file chunks being read.
         """
         said: dict[int, Result] = {}
         chunks: dict[int, bytes] = {}
@@ -344,9 +344,8 @@ def filter_reply(caller: RestrictedCaller, method: str, body: bytes, answer: byt
         results = [*reply.results]
         for at, operation in enumerate(operations if results else ()):
             if not isinstance(operation, Proposal) and not _may_read(caller, operation.key):
-                results[at] = (
-                    FailureReason.REPLY_FULL
-                )  # the client retries immediately and is then denied
+                # The client retries immediately and is then denied.
+                results[at] = FailureReason.REPLY_FULL
         return encode_reply(reply._replace(results=tuple(results)))
     if method == READ:
         read = decode_read_reply(answer)

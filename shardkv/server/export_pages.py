@@ -1,4 +1,4 @@
-"""Pages for exports, which say which of their keys have a TTL (`protocol/export_pages.py`)."""
+"""Pages for exports, which also list the keys that have a TTL (`protocol/export_pages.py`)."""
 
 from shardkv.protocol.export_pages import encode_export_page
 from shardkv.protocol.lists import Listed, ListFrame

@@ -214,8 +214,7 @@ class KeyExpirer:
         self._steady = SteadyClock(now)
         self._clocks = ShardClocks(self._steady)
         self._term = Term(0)  # the term in which this replica may read the clocks
-        # End of the grace period on the steady clock, for all shards and for each newly arrived
-        # one.
+        # When the grace period ends on the steady clock: for all shards, and for each new arrival.
         self._grace_until = 0.0
         self._shard_grace_until: dict[ShardId, float] = {}
         self._said = 0.0  # when the time of all shards was last recorded

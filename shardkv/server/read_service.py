@@ -108,7 +108,7 @@ class ReadService:
         return await self._scan(frame.page, answer, encode_list_reply)
 
     async def list_export(self, body: bytes) -> bytes:
-        """Serve a request for a page of keys that says which of them have a TTL."""
+        """Serve a request for a page of keys that also lists those with a TTL."""
         frame = _decoded(decode_list, body)
         return await self._scan(
             frame, lambda server: answer_export(server, frame), encode_export_page

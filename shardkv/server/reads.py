@@ -195,7 +195,7 @@ def served_spans(
 
     Returns:
         A part for each shard, the spans that may be read, and the position of each span among the
-            parts. The part of such a span is REPLY_FULL until the caller replaces it.
+        parts. The part of such a span is REPLY_FULL until the caller replaces it.
     """
     machine, reads = server.machine, ReplicaReads(server)
     parts: list[ShardPage | Answer | Refusal] = []

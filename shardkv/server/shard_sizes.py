@@ -1,8 +1,8 @@
 """The sizes of the shards that a node leads, measured in the background.
 
 The metrics and shard placement use them. A query returns the latest measurements and starts the
-next pass if one is due. A node that is not asked therefore never scans, and frequent queries cause
-no additional work.
+next pass if one is due. A node that gets no queries therefore never scans, and frequent queries
+cause no additional work.
 """
 
 import asyncio

@@ -257,7 +257,7 @@ class TtlTable:
                 self.first, self._front = filed, self._place(filed, key)
                 break
             entry = self._entry(rows, key)
-            if entry is None or entry.filed != filed:  # impossible by K3, but harmless
+            if entry is None or entry.filed != filed:  # invariant K3 excludes this; it is harmless
                 rows.delete(self._place(filed, key))
                 continue
             gone, read = self._look(rows, key, entry, is_locked, delete)

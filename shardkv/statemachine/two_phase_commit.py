@@ -6,7 +6,7 @@ One of the shards, the *home shard* (coordinator), records the decision:
 1. The client sends `Prepare` to the shard of `a` (a participant). The shard evaluates the checks,
    locks the key and stores the pending write as a **prepared part**.
 2. The client sends `Commit` to the home shard, here that of `b`. It applies its own writes and
-   stores a **commit record** (an *outcome* in the code). This log entry is the commit point.
+   stores a **commit record**. This log entry is the commit point.
 3. The client sends `Finish` to the shard of `a`, which applies the write and unlocks the key. It
    then sends `Forget` to the home shard, which deletes the commit record.
 

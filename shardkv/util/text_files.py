@@ -8,7 +8,7 @@ from typing import Final
 
 BOM: Final = "\ufeff"
 HEAD_BYTES: Final = 4
-"""How many bytes `encoding_of` looks at."""
+"""The number of leading bytes that `encoding_of` examines."""
 WIDE_ENCODINGS: Final = ("utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be")
 """UTF-32 comes first because its little-endian BOM begins with that of UTF-16."""
 _BY_ZEROS: Final[dict[tuple[bool, ...], str]] = {
