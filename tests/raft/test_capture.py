@@ -80,7 +80,7 @@ def test_who_waits_no_more_gets_nothing() -> None:
 def test_rows_that_cannot_be_gone_on_from_stop_one_replica_and_not_its_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The node did not start at all, with its other replicas."""
+    """The node must still start, so that its other replicas can run."""
 
     class Strange(Ledger):
         def reload(self, rows: Reader) -> None:

@@ -170,9 +170,9 @@ def test_a_follower_far_behind_gets_a_snapshot_and_keeps_it_through_a_crash(seed
 
 @pytest.mark.patches
 def test_a_log_of_large_entries_is_cut_seldom_and_to_half_its_bound() -> None:
-    """Few entries may be more bytes than a log may hold (the chunks of a shard that arrives). Each
-    cut has to be worth the flush that it costs: tables of every half second were joined again, over
-    and over, while a shard was copied."""
+    """A few entries, such as the chunks of an incoming shard, can exceed the log's byte limit. Each
+    log compaction costs a flush, so it must free enough: frequent flushes create small tables that
+    LevelDB compacts repeatedly."""
 
     async def main() -> None:
         compaction = CompactionConfig(log_bytes_max=100_000, keep_entries=1000)
@@ -301,7 +301,7 @@ def test_one_broken_machine_stops_one_replica_and_says_why() -> None:
 
 
 def test_a_leader_that_has_stopped_hands_nothing_over() -> None:
-    """It said that it was done, and nobody had heard of it."""
+    """A stopped replica sends no messages, so it must not report a transfer as started."""
 
     async def main() -> None:
         world = await three(5)
@@ -382,7 +382,8 @@ def test_a_node_that_has_room_again_counts_again() -> None:
 
 
 def test_the_room_of_a_dead_node_is_of_no_use() -> None:
-    """One of three was dead and one full: the leader wrote on until that one ended, too."""
+    """With one voter dead and one full, no quorum has space; more writes would stop the full
+    one."""
 
     async def main() -> None:
         world = await three(6)
@@ -496,12 +497,12 @@ def test_why_frames_were_not_taken_is_counted_for_a_bounded_number_of_reasons() 
 
 
 def test_a_leader_is_answered_where_it_was_heard_whatever_an_uncommitted_membership_says() -> None:
-    """Simulated seed 3686491679: a follower held a membership that was never committed, in which
-    another node had the id that its leader was then given. It answered that node for ever.
+    """An uncommitted membership may map the leader's replica ID to another node. The follower must
+    reply to the node that sent the message.
 
-    1. A leader and one follower are cut off from three; it adds n6, which gets id 6.
-    2. The three elect another leader; it adds n7, which gets id 6, and becomes a voter.
-    3. n7 leads. The follower comes back: what it holds of step 1 must give way.
+    1. The leader and one follower are partitioned from three voters, and add n6 with ID 6.
+    2. The three elect another leader, which adds n7 as a voter, also with ID 6.
+    3. n7 becomes leader. The follower reconnects and must discard the membership of step 1.
     """
 
     async def main() -> None:

@@ -438,9 +438,8 @@ def test_a_group_shrinks_to_one_voter_that_is_not_its_leader() -> None:
 
 
 def test_whoever_may_not_be_removed_yet_still_campaigns() -> None:
-    """Dissertation, section 4.2.2: a leader that died with the only copy of its own removal may
-    be the only one that every electorate still accepts. Found by seed 1432 of the random
-    schedules: nobody else could win, and it did not try."""
+    """Dissertation, section 4.2.2: a replica with the only copy of its own removal entry may be the
+    only one that can win an election, so it must campaign."""
     joint = membership(2, 3, outgoing=(1, 2))
     replica = core(1, "1", voters=joint)
     replica.step(

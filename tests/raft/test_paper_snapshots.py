@@ -234,9 +234,9 @@ def test_a_stream_that_failed_is_tried_again_after_a_sign_of_life() -> None:
 
 
 def test_a_lost_acknowledgement_of_a_snapshot_is_made_up_by_a_heartbeat() -> None:
-    """Found by the random schedules: a follower left alone because its answer was lost. It is
-    silent while it installs, so an answer to a heartbeat sent after the stream ended means that
-    it has installed the snapshot, or forgot it."""
+    """A lost acknowledgement must not stall replication. A follower is silent while it installs, so
+    a reply to a heartbeat sent after the stream ended means that it has either installed or
+    discarded the snapshot."""
     for last, again in ((4, False), (0, True)):
         replica = lagging()
         effects(replica)

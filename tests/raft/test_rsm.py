@@ -319,7 +319,7 @@ async def test_too_much_on_its_way_is_refused(scene: Scene) -> None:
 
 @in_loop
 async def test_while_one_has_waited_for_too_long_the_next_is_refused_at_once(scene: Scene) -> None:
-    """Simulated seed 950000061, L10: a queue of seconds, of which nobody waited for the answers."""
+    """Invariant L10: the queue must not fill with commands whose callers have timed out."""
     rsm, replica = scene
     old = rsm.submit(b"a")
     await asyncio.sleep(LATE)

@@ -49,8 +49,8 @@ def test_a_vote_that_takes_longer_than_the_wait_is_counted_in_the_end(seconds: f
 
 
 def test_slow_votes_are_waited_for_instead_of_asked_for_anew() -> None:
-    """Each campaign in another term needs another sync of everybody: of the votes that had been
-    given none ever came in time, for half a minute."""
+    """Each new term costs every voter another sync, so a candidate that restarts its campaign too
+    early never receives a vote in time."""
 
     async def main() -> float:
         """After how many seconds the two that are left have a leader."""

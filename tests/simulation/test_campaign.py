@@ -188,7 +188,7 @@ def test_a_printed_command_plays_what_was_played(
 def test_a_run_that_cannot_be_right_is_not_begun(
     capsys: pytest.CaptureFixture[str], flags: str
 ) -> None:
-    """Without clients the cluster was said to be broken."""
+    """A run without clients, for example, must be a usage error rather than a cluster failure."""
     with pytest.raises(SystemExit) as refused:
         parser().parse_args(["simulate", *flags.split()])
 

@@ -11,7 +11,7 @@ from simulator.scenario import has_majority
 
 
 def test_a_membership_counts_also_while_all_who_hold_it_are_down() -> None:
-    """Seed 2110391728: a group of which nobody ran was thought to do without anybody."""
+    """A group needs a majority of its voters even while none of its replicas is running."""
 
     async def main() -> None:
         cluster = SimCluster(Chance("down"), groups=1)
@@ -28,7 +28,7 @@ def test_a_membership_counts_also_while_all_who_hold_it_are_down() -> None:
 
 
 def test_a_replica_that_is_being_made_when_its_node_dies_is_given_up() -> None:
-    """Seed 2568674899: a disk that is gone answers nobody, so whoever asked it waited for ever."""
+    """The disk of a crashed node never completes a sync, so the caller must not wait for it."""
 
     async def main() -> bool:
         cluster = SimCluster(Chance("dies"), groups=1)
@@ -45,8 +45,8 @@ def test_a_replica_that_is_being_made_when_its_node_dies_is_given_up() -> None:
 
 
 def test_rows_outlive_the_drop_of_their_replica_until_it_is_durable() -> None:
-    """Seed 153: rows were deleted before the drop was durable; a crash kept the one and lost the
-    other, and the node refused a log that began after a state which was gone."""
+    """Otherwise a crash could keep the deletes but lose the drop, and the node would refuse to
+    start with a log whose state is missing."""
 
     async def main() -> tuple[int, int]:
         cluster = SimCluster(Chance("drop"), groups=1)

@@ -82,8 +82,7 @@ def test_a_snapshot_that_lacks_a_row_breaks_r13(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_answers_that_come_too_late_break_l7(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Seed 350: answers that waited as long as the largest election time-out; once nobody wrote
-    any more, leaders went and came in a healthy group."""
+    """Replies held for a full election timeout make an idle, healthy group change leaders."""
 
     def init(sender: FrameSender, dial: Any, codec: Any, hold_seconds: float) -> None:
         original(sender, dial, codec, 0.1)

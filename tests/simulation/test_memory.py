@@ -11,8 +11,8 @@ from simulator.scenario import ScenarioConfig
 
 @pytest.mark.release
 def test_no_run_that_was_played_is_kept() -> None:
-    """Each left its cluster to nobody: the parts of it point at each other, and the loop of the
-    next run sets aside what it finds."""
+    """A cluster contains reference cycles, so it must be collected before the next run's event loop
+    freezes the existing objects."""
     config = ScenarioConfig(seconds=1.0, topology="T4")
 
     outcomes = [run_seed(seed, config).outcome for seed in (1, 2)]

@@ -1,10 +1,8 @@
 """Tests that the store recovers after an overload ends (L10).
 
-Seed 950000061 found the original bugs, with slow disks and five times the usual number of clients,
-all with short timeouts. After the callers had left, their clients kept requesting sessions that no
-write needed, and each request added a log entry. A group that had received six times its capacity
-spent 30 seconds on abandoned requests. The remaining clients could read, but their writes never
-completed.
+With slow disks, many clients and short timeouts, a group can fill its log with requests that their
+callers have abandoned, so that the remaining clients' writes never complete. To prevent this,
+groups shed load and clients stop requesting sessions that no write needs.
 """
 
 import asyncio
@@ -97,8 +95,8 @@ def test_a_store_that_answers_nobody_before_the_overload_has_not_borne_it(
 def test_a_crowd_that_has_gone_leaves_nothing_to_do(
     mended: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A session was asked for again for as long as it took, whether or not a write waited for it;
-    and each time that it was answered too late another one was opened."""
+    """A client must stop requesting a session once no write waits for it, because each late request
+    opens another session."""
     if not mended:
         monkeypatch.setattr(ShardSessions, "given_up", lambda self: None)
 

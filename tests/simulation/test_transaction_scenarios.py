@@ -269,8 +269,8 @@ def test_keys_wait_for_a_home_without_majority_and_no_longer() -> None:
 def test_who_cannot_know_whether_it_was_done_hears_which_nodes_to_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """As of a plain write. It was told a shard's number alone. (`tests/processes/test_outages.py`
-    is about how that is found out.)"""
+    """As for a plain write, the error names the nodes to start and not only the shard.
+    `tests/processes/test_outages.py` covers how the client finds them."""
     missing = {TWO: "start n7 or n8"}
     monkeypatch.setattr(ClusterView, "outage", lambda _, gid: missing.get(gid, ""))
 

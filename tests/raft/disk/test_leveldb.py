@@ -79,8 +79,8 @@ def key_of(shard: int, number: int) -> bytes:
 def test_the_space_of_a_long_run_of_deletes_is_given_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A shard that moved away left its rows on the disk until so much else had been written that
-    LevelDB came across them. A flush and writes go on beside it, and what lives stays."""
+    """Compaction frees the rows of a migrated shard without waiting for other writes. Concurrent
+    writes and a flush continue, and live rows are kept."""
     monkeypatch.setattr(delete_runs, "RUN_ROWS_MIN", 500)  # a slow flush ends a run at one slice
     monkeypatch.setattr(delete_runs, "RUN_ROWS_MAX", 4000)
     for module in (leveldb_reclaim, delete_runs):
@@ -637,8 +637,8 @@ def test_a_writer_that_leveldb_keeps_up_with_is_never_asked_to_wait(
 def test_reads_of_single_rows_merge_no_tables_while_others_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """LevelDB's own `get` counts each look into a second table against the first, and merges that
-    one away after some hundred: at millions of keys, most of what a node wrote."""
+    """LevelDB's `get` triggers seek compaction of a table after some hundred lookups that continue
+    into a second table. With millions of keys, that would dominate a node's disk writes."""
     # On a busy machine any miss may be slow, and then `get` is used on purpose: the next test.
     monkeypatch.setattr(leveldb, "SLOW_MISS_SECONDS", float("inf"))
 
@@ -823,8 +823,8 @@ def test_the_syncs_of_a_turn_are_one_batch_and_what_gathers_is_the_next(tmp_path
 def test_a_flush_that_flushed_nothing_is_a_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """LevelDB begins another log first, and tells nobody that it could not: the replicas' logs were
-    then cut, up to rows that no table holds."""
+    """LevelDB does not report a failure to open its next WAL. The flush must fail, or Raft logs
+    would be compacted past rows that are in no table."""
     newest_log, spare = leveldb.newest_log, 0
 
     def looking(path: Path) -> Path | None:  # it needs a descriptor, and LevelDB shall have none

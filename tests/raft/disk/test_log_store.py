@@ -244,7 +244,7 @@ def test_what_lies_below_the_start_is_deleted_in_slices() -> None:
 
 
 def test_what_lies_below_the_start_of_an_idle_log_is_swept() -> None:
-    """Simulated seed 42, B7: only the saves of its own group took such rows away."""
+    """Invariant B7: compacted entries are deleted even if their group never saves again."""
 
     async def main() -> None:
         storage = Storage()

@@ -53,7 +53,7 @@ def test_only_a_lack_of_files_is_taken_for_one(error: Exception, said: str | Non
 
 
 def test_a_node_that_ran_out_of_files_is_not_told_to_throw_its_data_away(tmp_path: Path) -> None:
-    """That is what 1,000 idle connections did to a node which might open 1,024 files."""
+    """Idle connections can exhaust file descriptors; the error must not suggest a wipe."""
     told: list[BaseException] = []
 
     async def main() -> None:

@@ -14,7 +14,7 @@ from raft.errors import StorageFailed
     ("error", "warnings"), [(StorageFailed("full"), 0), (ZeroDivisionError("a bug"), 1)]
 )
 def test_only_what_nobody_was_told_is_a_warning(error: Exception, warnings: int) -> None:
-    """A full disk printed a trace of asyncio's beside the store's own message."""
+    """An error that the store has already reported must not add an asyncio traceback."""
 
     async def main() -> list[str]:
         loop = asyncio.get_running_loop()
