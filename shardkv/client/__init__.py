@@ -8,4 +8,5 @@
 - `listing.py` implements prefix scans. `watches.py` and its I/O-free `watch_state.py` implement
   watches. Both features select nodes with `engine/group_calls.py`.
 - `recipes/` builds leases, locks and leader election, caches and large files on top of these.
+  Like `views/` and import/export, it uses the clerk only through the protocols in `stores.py`.
 """

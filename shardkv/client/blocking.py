@@ -26,13 +26,14 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import wraps
 from types import GenericAlias
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, get_args
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, get_args
 
 from shardkv.client.engine.arguments import key_of
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.txn.optimistic import (
     ReadWriteSet,
     RetryPolicy,
+    TransactionStore,
     build_commit,
     leave_turn,
     next_turn,
@@ -40,9 +41,6 @@ from shardkv.client.txn.optimistic import (
 )
 from shardkv.errors import Closed, InvalidArgument, ShardKVError
 from shardkv.types import Keep, Put, Row
-
-if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -210,7 +208,10 @@ class Transaction:
 
 
 def transact(
-    ask: LoopCaller, clerk: "Clerk", function: Callable[[Transaction], T], timeout: float | None
+    ask: LoopCaller,
+    clerk: TransactionStore,
+    function: Callable[[Transaction], T],
+    timeout: float | None,
 ) -> T:
     """Run a transaction function in this thread. See `optimistic.transact`."""
     retry_policy = clerk.retry_policy(timeout)
@@ -251,13 +252,13 @@ def transact(
                     raise failure
                 return result
             has_waited = True
-            ask(next_turn, clerk, notes.keys, retry_policy)
+            ask(next_turn, clerk.turns, notes.keys, retry_policy)
     finally:
         if has_waited:
             _leave_turn(ask, clerk, retry_policy)
 
 
-def _leave_turn(ask: LoopCaller, clerk: "Clerk", retry_policy: RetryPolicy) -> None:
+def _leave_turn(ask: LoopCaller, clerk: TransactionStore, retry_policy: RetryPolicy) -> None:
     """Release the transaction's place in the key queues.
 
     `Closed` is suppressed, because another thread closing the store must not make a committed

@@ -984,8 +984,8 @@ class Clerk:
         if not names:
             return {}
         check_transaction([Part(ShardId(0), tuple(_present(name) for name in names.values()), ())])
-        transactions = self.engine_for(())
-        rows = await snapshot(self, self._operations, transactions, [*names.values()], timeout)
+        read_locked = self.engine_for(()).snapshot
+        rows = await snapshot(self, self._operations, read_locked, [*names.values()], timeout)
         return dict(zip(names, rows, strict=True))
 
     # Listings

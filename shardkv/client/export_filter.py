@@ -2,16 +2,13 @@
 
 from collections import Counter
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
+from shardkv.client.stores import KeyStore
 from shardkv.errors import NotAllowed
 from shardkv.interchange.omissions import Omission, omission_of
 from shardkv.interchange.redis_segments import home_of_key, parse_head, parse_segment
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.lists import Listed
-
-if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
 
 
 class ExportFilter:
@@ -24,7 +21,7 @@ class ExportFilter:
         skipped_ttl: The number of keys that were left out because of their TTL.
     """
 
-    def __init__(self, store: "Clerk", *, keep_ttl: bool) -> None:
+    def __init__(self, store: KeyStore, *, keep_ttl: bool) -> None:
         self._store, self._keep_ttl = store, keep_ttl
         self.skipped_ttl = 0
         self._omitted: Counter[Omission] = Counter()
@@ -68,7 +65,7 @@ class ExportFilter:
         return self._omitted + Counter({Omission.SEGMENTS: loose})
 
 
-async def collection_home(store: "Clerk", key: bytes, value: bytes) -> bytes | None:
+async def collection_home(store: KeyStore, key: bytes, value: bytes) -> bytes | None:
     """Return the home if a stored row is a segment or a home, and None if it only has such a name.
 
     A home's value is an ordinary string. The proof is a head that refers to it, or a segment.

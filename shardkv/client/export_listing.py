@@ -4,19 +4,17 @@ One marks the keys without a TTL (`protocol/export_pages.py`), and one finds the
 """
 
 from collections.abc import AsyncIterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.listing import NO_RUN, ListOptions, Lists, PageFetcher, SortedRun, visible
+from shardkv.client.stores import KeyStore
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.export_pages import LIST_EXPORT, decode_export_page
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.lists import LIST, Listed, ListFrame, ListReply, encode_list
-
-if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
 
 
 class _ExportFetcher(PageFetcher):
@@ -46,7 +44,7 @@ async def list_for_export(lists: Lists, way: ListOptions) -> AsyncIterator[Liste
 
 
 async def unlisted_siblings(
-    store: "Clerk", prefix: bytes, values: bool, **how: Any
+    store: KeyStore, prefix: bytes, values: bool, **how: Any
 ) -> AsyncIterator[Listed]:
     """Yield the siblings of keys with this prefix that a list of the prefix does not include.
 

@@ -12,12 +12,14 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, TypeVar
+from typing import Any, BinaryIO, Final, NamedTuple, Protocol, TypeVar
 
 from raft import file_checks
 from shardkv.client.export_filter import ExportFilter
 from shardkv.client.export_listing import unlisted_siblings
+from shardkv.client.recipes.files import Files
 from shardkv.client.row_import import RowImporter
+from shardkv.client.stores import KeyStore
 from shardkv.client.txn.ttl_client import NO_TTL
 from shardkv.errors import InvalidArgument, NotAllowed, ShardKVError
 from shardkv.file_errors import IsAFile
@@ -36,12 +38,11 @@ from shardkv.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, check_format
 from shardkv.limits import MIB
 from shardkv.protocol.export_pages import PermanentRow
 from shardkv.protocol.files import is_head
+from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import Listed
+from shardkv.types import Living
 from shardkv.util.output_files import is_stream, writing
 from shardkv.util.text import quoted, shown
-
-if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
 
 T = TypeVar("T")
 
@@ -66,6 +67,16 @@ _KEYWORDS: Final = {
 _OPTION: Final = re.compile(rf"({'|'.join(_KEYWORDS)})(?: (jsonl?|utf-16-le|windows-1250))?")
 
 
+class BulkStore(KeyStore, Protocol):
+    """The members of `Clerk` that an import or export needs."""
+
+    @property
+    def files(self) -> Files: ...
+    async def get_ttl(self, key: bytes) -> TtlResult: ...
+    async def get_with_ttl(self, key: bytes) -> Living: ...
+    def list_for_export(self, prefix: bytes) -> AsyncIterator[Listed]: ...
+
+
 class RowToExport(NamedTuple):
     listed: Listed
     ttl: float | None
@@ -83,7 +94,7 @@ class Importer:
     """
 
     def __init__(
-        self, store: "Clerk", writer: RowImporter, advance: Callable[[int], None] = lambda _: None
+        self, store: BulkStore, writer: RowImporter, advance: Callable[[int], None] = lambda _: None
     ) -> None:
         self._store, self._writer, self._advance = store, writer, advance
         self._batch: Sequence[Record] = ()
@@ -137,7 +148,7 @@ class Importer:
 
 
 async def prepare_import(
-    store: "Clerk", source: Source | CheckedExport, prefix: bytes, options: ImportOptions
+    store: BulkStore, source: Source | CheckedExport, prefix: bytes, options: ImportOptions
 ) -> RowImporter:
     """Return the writer for the rows of a validated file. Nothing is written yet.
 
@@ -170,7 +181,7 @@ def _next_batch(records: Iterator[Record]) -> list[Record]:
     return batch
 
 
-async def with_ttls(store: "Clerk", rows: AsyncIterator[Listed]) -> AsyncIterator[RowToExport]:
+async def with_ttls(store: BulkStore, rows: AsyncIterator[Listed]) -> AsyncIterator[RowToExport]:
     """Add the remaining TTL to listed rows, and drop the keys that have expired since.
 
     A `PermanentRow` needs no request. The version of any other row is checked, because a key that
@@ -189,7 +200,7 @@ async def with_ttls(store: "Clerk", rows: AsyncIterator[Listed]) -> AsyncIterato
         yield current
 
 
-async def _current_rows(store: "Clerk", page: Sequence[Listed]) -> list[RowToExport]:
+async def _current_rows(store: BulkStore, page: Sequence[Listed]) -> list[RowToExport]:
     async def current(row: Listed, is_reread: bool = False) -> RowToExport | None:
         key = row.key
         ttl_result = await store.get_ttl(key)
@@ -226,7 +237,7 @@ async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:
 
 
 async def export_rows(
-    store: "Clerk",
+    store: BulkStore,
     prefix: bytes,
     place: str | Path,
     format: str,
@@ -285,7 +296,7 @@ def _check_absent(place: str | Path) -> None:
 
 
 async def export_file(
-    store: "Clerk",
+    store: BulkStore,
     path: str | os.PathLike[str],
     prefix: bytes,
     format: str | None,
@@ -313,7 +324,7 @@ async def export_file(
 
 
 async def import_file(
-    store: "Clerk", path: str | os.PathLike[str], prefix: bytes, options: ImportOptions
+    store: BulkStore, path: str | os.PathLike[str], prefix: bytes, options: ImportOptions
 ) -> ImportResult:
     """Implement `Clerk.import_file`."""
     name = os.fspath(path)

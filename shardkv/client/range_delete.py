@@ -13,7 +13,7 @@ step in each shard is small and many run at once, so that deleting a few keys is
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
@@ -24,6 +24,7 @@ from shardkv.client.engine.range_step import StepPending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.listing import pinned_shard
 from shardkv.client.selection import select
+from shardkv.client.stores import KeyStore
 from shardkv.errors import (
     CheckFailed,
     InvalidArgument,
@@ -37,9 +38,6 @@ from shardkv.protocol.kv import Result
 from shardkv.protocol.range_delete_codec import FORMAT, StepResult
 from shardkv.transactions import Version
 from shardkv.types import Answer, Code, Delete
-
-if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
 
 FIRST_STEP_KEYS: Final = 16
 SHARDS_AT_ONCE: Final = 16
@@ -253,7 +251,7 @@ class _Run:
 
 
 async def delete_and_report(
-    clerk: "Clerk", key: bytes, session: ReadSession | None, timeout: float | None
+    clerk: KeyStore, key: bytes, session: ReadSession | None, timeout: float | None
 ) -> bool:
     """Delete a key, and return whether it existed at that moment.
 

@@ -17,9 +17,9 @@ Every write states its TTL, so a replaced key never passes its own on.
 import asyncio
 from collections import Counter
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from shardkv.client.export_filter import collection_home
+from shardkv.client.stores import KeyStore
 from shardkv.errors import Unavailable, VersionMismatch
 from shardkv.interchange.native import prefixed
 from shardkv.interchange.omissions import Omission, omission_of
@@ -36,9 +36,6 @@ from shardkv.interchange.rows import IncompleteCollection
 from shardkv.types import Put
 from shardkv.util.text import quoted
 
-if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
-
 
 class RowImporter:
     """Writes the rows of one file. Call `prepare` first. Calls of `put` may overlap.
@@ -54,7 +51,7 @@ class RowImporter:
     """
 
     def __init__(
-        self, store: "Clerk", prefix: bytes, survey: CollectionSurvey, keeps_segments: bool = False
+        self, store: KeyStore, prefix: bytes, survey: CollectionSurvey, keeps_segments: bool = False
     ) -> None:
         self._store, self._prefix, self._survey = store, prefix, survey
         self._keeps_segments = keeps_segments
@@ -146,7 +143,7 @@ class _NewCollection:
     """
 
     def __init__(
-        self, store: "Clerk", key: bytes, head: Head, needed: set[int], in_store: set[int]
+        self, store: KeyStore, key: bytes, head: Head, needed: set[int], in_store: set[int]
     ) -> None:
         self._store, self._key, self._head, self._in_store = store, key, head, in_store
         self._home = new_home(key, store.rng)

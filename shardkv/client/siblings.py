@@ -8,9 +8,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from shardkv.client.engine.arguments import collection_items
+from shardkv.client.stores import KeyStore
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMismatch
 from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.hinted_handoff import original_of
@@ -19,9 +20,6 @@ from shardkv.transactions import Checked, Done, Written
 from shardkv.transactions import Version as At
 from shardkv.types import KEEP, Delete, Put, Row, Version
 from shardkv.util.text import quoted
-
-if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
 
 COPIES_MAX: Final = (TRANSACTION_OPERATIONS_MAX - 1) // 2
 """Maximum number of siblings per merge transaction. Each needs a check and a delete."""
@@ -145,7 +143,7 @@ async def merge(
     return Version(0 if value is None else done.versions[0])
 
 
-async def with_copies(clerk: "Clerk", prefix: bytes, seconds: float) -> list[bytes]:
+async def with_copies(clerk: KeyStore, prefix: bytes, seconds: float) -> list[bytes]:
     """Return the sorted keys with this prefix that have siblings.
 
     Siblings of a key with a hash tag start with that key, and those of any other key start with

@@ -250,7 +250,7 @@ class CommandExecutor:
             Unavailable: The deadline has passed.
         """
         if not retry_policy.turn or not set(names) <= set(retry_policy.turn):
-            await next_turn(self._kv, names, retry_policy)
+            await next_turn(self._kv.turns, names, retry_policy)
             return
         retry_policy.pause()
         await asyncio.sleep(self._kv.rng.uniform(0, min(took / 2, BACKOFF_SECONDS_MAX)))

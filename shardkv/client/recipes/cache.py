@@ -33,7 +33,7 @@ from shardkv.types import Keep, Row, Version
 from shardkv.util.text import shown
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
+    from shardkv.client.stores import RecipeStore
 
 log = logging.getLogger("shardkv.cache")
 
@@ -72,7 +72,9 @@ class Cache:
         misses: The number of reads that were not served from memory.
     """
 
-    def __init__(self, clerk: "Clerk", prefix: bytes | str, mib: float, max_age: float) -> None:
+    def __init__(
+        self, clerk: "RecipeStore", prefix: bytes | str, mib: float, max_age: float
+    ) -> None:
         if isinstance(mib, bool) or not isinstance(mib, int | float) or not mib > 0:
             raise InvalidArgument(f"mib must be a positive number, not {mib!r:.40}")
         self._max_age = seconds_of(max_age, "max_age")
@@ -272,12 +274,12 @@ class BlockingCache:
     """
 
     def __init__(
-        self, store: "BlockingWrapper[Clerk]", prefix: bytes | str, mib: float, max_age: float
+        self, store: "BlockingWrapper[RecipeStore]", prefix: bytes | str, mib: float, max_age: float
     ) -> None:
         self._store = store
         self._arguments = prefix, mib, max_age
         # A parent process's cache is never closed here, because its event loop is gone.
-        self._caches: dict[Clerk, Cache] = {}
+        self._caches: dict[RecipeStore, Cache] = {}
         self._ask(self._own.__aenter__)
 
     def get(
@@ -326,7 +328,7 @@ class BlockingCache:
         clerk = self._store._own
         return self._caches.get(clerk) or self._ask(self._make, clerk)
 
-    async def _make(self, clerk: "Clerk") -> Cache:
+    async def _make(self, clerk: "RecipeStore") -> Cache:
         if clerk not in self._caches:  # Two threads may have requested it.
             self._caches[clerk] = Cache(clerk, *self._arguments)
         return self._caches[clerk]

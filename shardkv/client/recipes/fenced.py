@@ -18,7 +18,7 @@ from shardkv.types import Append, BatchOperation, Delete, Keep, Put
 from shardkv.types import Version as Token
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
+    from shardkv.client.stores import RecipeStore
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ class Fenced:
             previous holder.
     """
 
-    def __init__(self, clerk: "Clerk", claim: bytes, token: int) -> None:
+    def __init__(self, clerk: "RecipeStore", claim: bytes, token: int) -> None:
         self.claim = claim
         self.token = int(token)
         self._clerk = clerk
@@ -141,9 +141,9 @@ class Fenced:
         return Files(self.fenced, wall_ms, self._clerk.rng)
 
     @property
-    def fenced(self) -> "Clerk":
+    def fenced(self) -> "RecipeStore":
         """A view of the client whose transaction and file writes are fenced by this lock."""
-        return cast("Clerk", _FencedClerk(self._clerk, self))
+        return cast("RecipeStore", _FencedClerk(self._clerk, self))
 
     async def _one(self, write: Written, timeout: float | None) -> Token:
         (version,) = (await self._single(write, timeout)).versions
@@ -166,7 +166,7 @@ class _FencedClerk:
     garbage-collected.
     """
 
-    def __init__(self, clerk: "Clerk", held: Fenced) -> None:
+    def __init__(self, clerk: "RecipeStore", held: Fenced) -> None:
         self._clerk = clerk
         self.txn = held.txn
         self.delete = held.delete

@@ -104,7 +104,7 @@ from shardkv.types import Put, Row
 from shardkv.types import Version as RowVersion
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
+    from shardkv.client.stores import RecipeStore
 
 log = logging.getLogger("shardkv.files")
 
@@ -161,7 +161,7 @@ class Files:
     Files share the key space with plain values, and each file is written and replaced atomically.
     """
 
-    def __init__(self, store: "Clerk", wall_ms: Callable[[], int], rng: Random) -> None:
+    def __init__(self, store: "RecipeStore", wall_ms: Callable[[], int], rng: Random) -> None:
         """Create the interface.
 
         Args:

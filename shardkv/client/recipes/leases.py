@@ -33,7 +33,7 @@ from shardkv.limits import RENEW_KEYS_MAX
 from shardkv.types import Version
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
+    from shardkv.client.stores import RecipeStore
 
 log = logging.getLogger("shardkv.leases")
 
@@ -118,7 +118,7 @@ class Lease:
             replaced.
     """
 
-    def __init__(self, clerk: "Clerk", ttl: float) -> None:
+    def __init__(self, clerk: "RecipeStore", ttl: float) -> None:
         self.lost = asyncio.Event()
         self._clerk = clerk
         self._ttl = ttl

@@ -54,8 +54,8 @@ from shardkv.types import Version as Token
 from shardkv.util.backoff import Backoff
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
     from shardkv.client.recipes.blocking_files import Files
+    from shardkv.client.stores import RecipeStore
 
 log = logging.getLogger("shardkv.locks")
 
@@ -84,7 +84,7 @@ _UNKNOWN: Final = (OutcomeUnknown, SessionError)
 """Errors after which the claim may have been written."""
 
 
-async def holder(clerk: "Clerk", name: object, timeout: float | None) -> Holder | None:
+async def holder(clerk: "RecipeStore", name: object, timeout: float | None) -> Holder | None:
     """Return the holder of a lock, or None if it is free."""
     rows = clerk.list(claim_prefix(octets(name, "name")), values=True, timeout=timeout)
     claims = queue([row async for row in rows])
@@ -102,7 +102,7 @@ class Lock:
     """
 
     def __init__(
-        self, clerk: "Clerk", name: object, wait: object, ttl: object, value: object
+        self, clerk: "RecipeStore", name: object, wait: object, ttl: object, value: object
     ) -> None:
         self._clerk = clerk
         self._place = claim_prefix(octets(name, "name"))
@@ -363,7 +363,9 @@ class Claim:
         lost: Set when the claim is gone or must be assumed to be gone.
     """
 
-    def __init__(self, clerk: "Clerk", key: bytes, token: Token, ttl: float, sent: float) -> None:
+    def __init__(
+        self, clerk: "RecipeStore", key: bytes, token: Token, ttl: float, sent: float
+    ) -> None:
         self.key = key
         self.token = token
         self.lost = asyncio.Event()
@@ -488,11 +490,11 @@ async def _begun(work: Work) -> None:
             await asyncio.shield(task)
 
 
-async def _delete(clerk: "Clerk", key: bytes, token: Token | None, seconds: float) -> None:
+async def _delete(clerk: "RecipeStore", key: bytes, token: Token | None, seconds: float) -> None:
     await _deleted(clerk, key, token, seconds)
 
 
-async def _deleted(clerk: "Clerk", key: bytes, token: Token | None, seconds: float) -> bool:
+async def _deleted(clerk: "RecipeStore", key: bytes, token: Token | None, seconds: float) -> bool:
     """Delete a claim. Return False only if it is known to have been gone already."""
     try:
         await clerk.delete(key, if_version=token, timeout=seconds)
@@ -518,7 +520,7 @@ class Held(Fenced):
 
     _inside: "_GuardedTask | None" = None
 
-    def __init__(self, clerk: "Clerk", claim: Claim) -> None:
+    def __init__(self, clerk: "RecipeStore", claim: Claim) -> None:
         super().__init__(clerk, claim.key, claim.token)
         self.lost = claim.lost
         self._claim = claim

@@ -17,16 +17,15 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from shardkv.client.engine.arguments import key_of, octets, ttl_ms
+from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.protocol.commands import check_value
-from shardkv.transactions import Checked, Version, Written
+from shardkv.transactions import Checked, Done, Version, Written
 from shardkv.types import Delete, Keep, Put, Row
-
-if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
 
 T = TypeVar("T")
 Question: TypeAlias = tuple[tuple[Checked, ...], tuple[Written, ...]]
@@ -164,6 +163,19 @@ class RetryPolicy:
         return seconds
 
 
+class TransactionStore(Protocol):
+    """The members of `Clerk` that a transaction function or a snapshot needs."""
+
+    turns: KeyQueues
+
+    def retry_policy(self, timeout: float | None) -> RetryPolicy: ...
+    async def get_row(self, key: bytes, *, timeout: float | None) -> Row: ...
+    async def txn(
+        self, checks: Sequence[Checked], writes: Sequence[Written] = ..., *,
+        session: ReadSession | None = ..., timeout: float | None = ...,
+    ) -> Done: ...  # fmt: skip
+
+
 class Transaction:
     """The argument of a `Store.transact` function, through which it reads and writes keys.
 
@@ -219,7 +231,7 @@ class Transaction:
 
 
 async def transact(
-    clerk: "Clerk", function: Callable[[Transaction], Awaitable[T]], timeout: float | None
+    clerk: TransactionStore, function: Callable[[Transaction], Awaitable[T]], timeout: float | None
 ) -> T:
     """Run the function until it commits without a conflict. See `Clerk.transact`."""
     retry_policy = clerk.retry_policy(timeout)
@@ -240,7 +252,7 @@ async def transact(
                 if failure is not None:
                     raise failure
                 return result
-            await next_turn(clerk, notes.keys, retry_policy)
+            await next_turn(clerk.turns, notes.keys, retry_policy)
     finally:
         clerk.turns.leave(retry_policy.turn)
 
@@ -266,7 +278,9 @@ def build_commit(notes: ReadWriteSet, failure: Exception | None) -> Question | N
     return notes.checks, writes
 
 
-async def try_commit(clerk: "Clerk", question: Question, retry_policy: RetryPolicy) -> bool:
+async def try_commit(
+    clerk: TransactionStore, question: Question, retry_policy: RetryPolicy
+) -> bool:
     """Try to commit an attempt, and return whether it succeeded.
 
     An attempt without a turn yields to local transactions that have queued for its keys.
@@ -283,7 +297,7 @@ async def try_commit(clerk: "Clerk", question: Question, retry_policy: RetryPoli
     return True
 
 
-async def next_turn(clerk: "Clerk", keys: Sequence[bytes], retry_policy: RetryPolicy) -> None:
+async def next_turn(turns: KeyQueues, keys: Sequence[bytes], retry_policy: RetryPolicy) -> None:
     """After a conflict, wait until the function may run again with a turn on its keys.
 
     Raises:
@@ -295,18 +309,18 @@ async def next_turn(clerk: "Clerk", keys: Sequence[bytes], retry_policy: RetryPo
     ):  # The conflict was with another client.
         await asyncio.sleep(seconds)
         return
-    clerk.turns.leave(retry_policy.turn)
+    turns.leave(retry_policy.turn)
     retry_policy.turn = ()
     try:
         async with asyncio.timeout(retry_policy.left):
-            retry_policy.turn = await clerk.turns.enter(keys)
+            retry_policy.turn = await turns.enter(keys)
     except TimeoutError:
         raise Unavailable(
             "timed out waiting behind other transactions on the same keys: nothing was done"
         ) from None
 
 
-async def leave_turn(clerk: "Clerk", retry_policy: RetryPolicy) -> None:
+async def leave_turn(clerk: TransactionStore, retry_policy: RetryPolicy) -> None:
     """Release the turn of a function that runs in another thread."""
     clerk.turns.leave(retry_policy.turn)
 

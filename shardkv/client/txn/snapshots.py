@@ -26,7 +26,7 @@ from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from labrpc.errors import RpcError, Unknown
 from labrpc.transport import Address
@@ -46,7 +46,7 @@ from shardkv.client.txn.coordinator import (
     RunInBackground,
     Step,
 )
-from shardkv.client.txn.optimistic import RetryPolicy
+from shardkv.client.txn.optimistic import RetryPolicy, TransactionStore
 from shardkv.client.txn.transaction import ShardPart, Tally, Write, split_by_shard
 from shardkv.errors import CheckFailed, InvalidArgument, OutcomeUnknown, SessionError, ShardKVError
 from shardkv.file_errors import IsAFile
@@ -66,28 +66,24 @@ from shardkv.routing import Routing
 from shardkv.transactions import Done, Version
 from shardkv.types import LOCKED, Answer, Code, Row
 
-if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
-    from shardkv.client.txn.transactions import Transactions
-
 CALL_SECONDS: Final = 1.0
-
-
 READS_AT_ONCE: Final = 32
 LOST_MAX: Final = 2
 """Number of failed validations after which a snapshot locks its keys first."""
 _RETRIABLE_ERRORS: Final = (CheckFailed, OutcomeUnknown, SessionError)
 """Errors after which a snapshot is retried. It writes nothing, so unknown outcomes are harmless."""
 
+Read = Callable[[], Awaitable[Sequence[Row]]]
+
 
 async def snapshot(
-    clerk: "Clerk",
+    clerk: TransactionStore,
     operations: Operations,
-    transactions: "Transactions",
+    read_locked: Callable[[Sequence[bytes], Sequence[Row], Read, float], Awaitable[Sequence[Row]]],
     keys: Sequence[bytes],
     timeout: float | None,
 ) -> Sequence[Row]:
-    """Implement `Clerk.snapshot`. `operations` and `transactions` are engines of `clerk`."""
+    """Implement `Clerk.snapshot`. `read_locked` is `Transactions.snapshot`."""
     retry_policy, lost = clerk.retry_policy(timeout), 0
     network, routing = operations.network, await operations.routing(retry_policy.left)
     loop = asyncio.get_running_loop()
@@ -102,9 +98,7 @@ async def snapshot(
         with suppress(*_RETRIABLE_ERRORS):
             if together is IncompleteReason.APART and lost >= LOST_MAX:
                 read = partial(_read_all, clerk, keys, retry_policy)
-                return await transactions.snapshot(
-                    keys, rows, read, loop.time() + retry_policy.left
-                )
+                return await read_locked(keys, rows, read, loop.time() + retry_policy.left)
             if together is IncompleteReason.APART:
                 lost += 1
                 checks = [Version(key, row.version) for key, row in zip(keys, rows, strict=True)]
@@ -113,7 +107,9 @@ async def snapshot(
         await asyncio.sleep(retry_policy.pause())
 
 
-async def _read_all(clerk: "Clerk", keys: Sequence[bytes], retry_policy: RetryPolicy) -> list[Row]:
+async def _read_all(
+    clerk: TransactionStore, keys: Sequence[bytes], retry_policy: RetryPolicy
+) -> list[Row]:
     """Read the keys a few at a time, so that memory use stays within the snapshot size limit."""
     found: list[Row] = []
     for at in range(0, len(keys), READS_AT_ONCE):
@@ -197,8 +193,6 @@ TURNS: Final = 40
 TURN_SECONDS: Final = 0.004
 STILL_SECONDS: Final = 1.0
 """How long the home shard's keys stay locked. After 2 seconds, their leader would resolve it."""
-
-Read = Callable[[], Awaitable[Sequence[Row]]]
 
 
 class WaitingCoordinator(Coordinator):

@@ -18,7 +18,7 @@ from shardkv.errors import VersionMismatch
 from shardkv.limits import PAGE_ROWS_MAX
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
+    from shardkv.client.stores import ViewStore
     from shardkv.client.watches import Watch
 
 V = TypeVar("V")
@@ -32,7 +32,7 @@ class View(Generic[V]):
     use `get`, `put`, `delete`, `contains` and `count` instead of `[]`, `del`, `in` and `len`.
     """
 
-    def __init__(self, clerk: "Clerk", schema: Schema[V]) -> None:
+    def __init__(self, clerk: "ViewStore", schema: Schema[V]) -> None:
         self._clerk, self._schema = clerk, schema
 
     def __repr__(self) -> str:
@@ -234,18 +234,9 @@ class View(Generic[V]):
         timeout: float | None = None,
     ) -> AsyncIterator[tuple[str, V]]:
         """Iterate over the keys in a range, with their values, as the blocking view does."""
-        schema = self._schema
-        rows = self._clerk.list(
-            schema.bound(prefix),
-            start=schema.optional_bound(start),
-            end=schema.optional_bound(end),
-            reverse=reverse,
-            after=schema.optional_bound(after),
-            limit=limit,
-            values=True,
-            timeout=timeout,
-        )
-        return (schema.item(row) async for row in rows)
+        stored, more = self._schema.bound(prefix), self._schema.listing(start, end, reverse, after)
+        rows = self._clerk.list(stored, limit=limit, timeout=timeout, **more)
+        return (self._schema.item(row) async for row in rows)
 
     async def list_page(
         self,
@@ -260,19 +251,11 @@ class View(Generic[V]):
         timeout: float | None = None,
     ) -> ViewPage[V]:
         """Return one page of the keys in a range, with their values, as the blocking view does."""
-        schema = self._schema
+        stored, more = self._schema.bound(prefix), self._schema.listing(start, end, reverse, after)
         page = await self._clerk.list_page(
-            schema.bound(prefix),
-            start=schema.optional_bound(start),
-            end=schema.optional_bound(end),
-            reverse=reverse,
-            after=schema.optional_bound(after),
-            token=token,
-            limit=limit,
-            values=True,
-            timeout=timeout,
+            stored, token=token, limit=limit, timeout=timeout, **more
         )
-        return schema.page(page)
+        return self._schema.page(page)
 
     def watch(
         self,

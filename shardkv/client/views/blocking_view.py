@@ -34,9 +34,9 @@ from shardkv.limits import PAGE_ROWS_MAX
 if TYPE_CHECKING:
     from _typeshed import SupportsKeysAndGetItem
 
+    from shardkv.client.stores import BlockingViewStore
     from shardkv.client.watches import Changes
     from shardkv.coordination import Change
-    from shardkv.sync import Store
 
 V = TypeVar("V")
 Default = TypeVar("Default")
@@ -59,7 +59,7 @@ class View(MutableMapping[str, V]):
     `Store.put`.
     """
 
-    def __init__(self, store: "Store", schema: Schema[V]) -> None:
+    def __init__(self, store: "BlockingViewStore", schema: Schema[V]) -> None:
         self._store, self._schema = store, schema
 
     def __repr__(self) -> str:
@@ -321,18 +321,9 @@ class View(MutableMapping[str, V]):
             limit: The maximum number of keys, or None for all.
             timeout: The timeout for each page, in seconds.
         """
-        schema = self._schema
-        rows = self._store.list(
-            schema.bound(prefix),
-            start=schema.optional_bound(start),
-            end=schema.optional_bound(end),
-            reverse=reverse,
-            after=schema.optional_bound(after),
-            limit=limit,
-            values=True,
-            timeout=timeout,
-        )
-        return map(schema.item, rows)
+        stored, more = self._schema.bound(prefix), self._schema.listing(start, end, reverse, after)
+        rows = self._store.list(stored, limit=limit, timeout=timeout, **more)
+        return map(self._schema.item, rows)
 
     def list_page(
         self,
@@ -365,19 +356,9 @@ class View(MutableMapping[str, V]):
         Raises:
             InvalidArgument: The token was truncated or modified, or belongs to a different listing.
         """
-        schema = self._schema
-        page = self._store.list_page(
-            schema.bound(prefix),
-            start=schema.optional_bound(start),
-            end=schema.optional_bound(end),
-            reverse=reverse,
-            after=schema.optional_bound(after),
-            token=token,
-            limit=limit,
-            values=True,
-            timeout=timeout,
-        )
-        return schema.page(page)
+        stored, more = self._schema.bound(prefix), self._schema.listing(start, end, reverse, after)
+        page = self._store.list_page(stored, token=token, limit=limit, timeout=timeout, **more)
+        return self._schema.page(page)
 
     def watch(
         self,

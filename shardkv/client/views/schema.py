@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from copy import deepcopy
 from datetime import timedelta
 from types import EllipsisType
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
 
 from shardkv.client.engine.arguments import collection_items, key_of, mapping, octets, ttl_ms
 from shardkv.client.interrupts import is_interrupt
@@ -20,6 +20,9 @@ from shardkv.protocol.files import is_head
 from shardkv.protocol.lists import Listed
 from shardkv.types import KEEP, Keep
 from shardkv.util.text import quoted
+
+if TYPE_CHECKING:
+    from shardkv.client.stores import ListArguments
 
 V = TypeVar("V")
 
@@ -66,8 +69,12 @@ class Schema(Generic[V]):
         except UnicodeEncodeError:
             raise InvalidArgument(f"key {quoted(key)} is not valid Unicode") from None
 
-    def optional_bound(self, key: object) -> bytes | None:
-        return None if key is None else self.bound(key)
+    def listing(
+        self, start: str | None, end: str | None, reverse: bool, after: str | None
+    ) -> "ListArguments":
+        """Return the arguments with which the store lists a range of the view, with its values."""
+        low, high, last = (None if key is None else self.bound(key) for key in (start, end, after))
+        return {"start": low, "end": high, "reverse": reverse, "after": last, "values": True}
 
     def watched(self, prefix: str, key: str | None) -> tuple[bytes, bytes | None]:
         """Return the `prefix` and `key` arguments of the store's `watch`."""

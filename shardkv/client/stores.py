@@ -1,0 +1,151 @@
+"""The protocols through which recipes, views and import/export use a client.
+
+`Clerk` creates these objects, so they cannot import it. It documents each method. Modules that
+the package exports import this one only for type checking, which keeps `import shardkv` fast.
+"""
+
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from datetime import timedelta
+from random import Random
+from typing import TYPE_CHECKING, Protocol, TypedDict, TypeVar, Unpack
+
+from shardctrler.types import ShardConfig, ShardId
+from shardkv.client import blocking
+from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.listing import ListPage
+from shardkv.client.txn.optimistic import Transaction, TransactionStore
+from shardkv.protocol.lists import Listed
+from shardkv.transactions import Checked, Done, Written
+from shardkv.types import Keep, Row, Version
+
+if TYPE_CHECKING:
+    from shardkv.client.watches import Changes, Watch
+    from shardkv.protocol.locks import QueueStatus
+
+T = TypeVar("T")
+Data = bytes | str
+Timeout = float | None
+Ttl = float | timedelta | Keep | None
+Versions = Mapping[bytes, Version]
+
+
+class ListArguments(TypedDict, total=False):
+    """The arguments that select the keys and values of `list` and `list_page`."""
+
+    start: bytes | None
+    end: bytes | None
+    reverse: bool
+    after: Data | None
+    values: bool
+
+
+class KeyStore(TransactionStore, Protocol):
+    """Reads, writes, listings and watches."""
+
+    rng: Random
+
+    async def row_of(self, key: bytes, timeout: Timeout = ...) -> Row: ...
+    async def put(
+        self, key: Data, value: Data, *,
+        ttl: Ttl = ..., if_version: int = ..., timeout: Timeout = ...,
+    ) -> Version: ...  # fmt: skip
+    async def delete(
+        self, key: Data, *,
+        if_version: int | None = ..., session: ReadSession | None = ..., timeout: Timeout,
+    ) -> None: ...  # fmt: skip
+    def list(
+        self, prefix: Data, *,
+        limit: int | None = ..., timeout: Timeout = ..., **more: Unpack[ListArguments],
+    ) -> AsyncIterator[Listed]: ...  # fmt: skip
+    async def list_page(
+        self, prefix: bytes, *,
+        limit: int, token: str | None = ..., timeout: Timeout = ..., **more: Unpack[ListArguments],
+    ) -> ListPage: ...  # fmt: skip
+    def watch(
+        self, prefix: bytes = ..., *,
+        key: bytes | None = ..., existing: bool = ..., timeout: Timeout = ...,
+    ) -> "Watch": ...  # fmt: skip
+
+
+class RecipeStore(KeyStore, Protocol):
+    """The additional members that caches, leases, locks and files need."""
+
+    clock: Callable[[], float]
+
+    @property
+    def config(self) -> ShardConfig | None: ...
+    def shard_of(self, key: bytes) -> ShardId: ...
+    async def shards_of(self, keys: Iterable[bytes], *, timeout: Timeout) -> Sequence[ShardId]: ...
+    async def near_row_of(self, key: bytes, timeout: Timeout) -> Row: ...
+    async def renew_ttls(self, keys: Versions, timeout: Timeout) -> Sequence[bytes]: ...
+    async def set_ttls(
+        self, keys: Versions, ms: int | None, *, timeout: Timeout
+    ) -> Sequence[bytes]: ...
+    async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus": ...
+    async def put_with_ttl_format(
+        self, key: bytes, value: bytes, if_version: Version | None, timeout: Timeout
+    ) -> Version: ...
+    async def txn_at(
+        self, home: bytes, checks: Sequence[Checked], writes: Sequence[Written], timeout: Timeout
+    ) -> Done: ...
+
+
+class ViewStore(KeyStore, Protocol):
+    """The members of `Clerk` that a view needs."""
+
+    async def get(self, key: bytes, *, timeout: Timeout) -> bytes | None: ...
+    async def get_many(
+        self, keys: Iterable[bytes], *, timeout: Timeout
+    ) -> dict[bytes, bytes | None]: ...
+    async def put_many(
+        self, values: Mapping[bytes, bytes], *, ttl: Ttl, timeout: Timeout
+    ) -> object: ...
+    async def delete_many(
+        self, keys: Iterable[bytes], *, timeout: Timeout
+    ) -> dict[bytes, bool]: ...
+    async def delete_prefix(self, prefix: bytes) -> int: ...
+    async def count(self, prefix: bytes, *, timeout: Timeout) -> int: ...
+    async def remaining(self, key: bytes, *, timeout: Timeout) -> float | None: ...
+    async def expire(self, key: bytes, ttl: float | timedelta, *, timeout: Timeout) -> bool: ...
+    async def persist(self, key: bytes, *, timeout: Timeout) -> bool: ...
+    async def transact(
+        self, function: Callable[[Transaction], Awaitable[T]], *, timeout: Timeout
+    ) -> T: ...
+
+
+class BlockingViewStore(Protocol):
+    """The members of the blocking `Store` that a view needs."""
+
+    def __contains__(self, key: bytes) -> bool: ...
+    def get(self, key: bytes, *, timeout: Timeout) -> bytes | None: ...
+    def put(
+        self, key: bytes, value: bytes, *, ttl: Ttl, if_version: int = ..., timeout: Timeout
+    ) -> int: ...
+    def get_many(self, keys: Iterable[bytes], *, timeout: Timeout) -> dict[bytes, bytes | None]: ...
+    def put_many(self, values: Mapping[bytes, bytes], *, ttl: Ttl, timeout: Timeout) -> object: ...
+    def delete_many(self, keys: Iterable[bytes], *, timeout: Timeout) -> dict[bytes, bool]: ...
+    def delete_prefix(self, prefix: bytes) -> int: ...
+    def count(self, prefix: bytes) -> int: ...
+    def remaining(self, key: bytes, *, timeout: Timeout) -> float | None: ...
+    def expire(self, key: bytes, ttl: float | timedelta, *, timeout: Timeout) -> bool: ...
+    def persist(self, key: bytes, *, timeout: Timeout) -> bool: ...
+    def transact(self, function: Callable[[blocking.Transaction], T], *, timeout: Timeout) -> T: ...
+    def list(
+        self, prefix: bytes, *,
+        limit: int | None = ..., timeout: Timeout = ..., **more: Unpack[ListArguments],
+    ) -> Iterator[Listed]: ...  # fmt: skip
+    def list_page(
+        self, prefix: bytes, *,
+        limit: int, token: str | None, timeout: Timeout, **more: Unpack[ListArguments],
+    ) -> ListPage: ...  # fmt: skip
+    def watch(
+        self, prefix: bytes, *, key: bytes | None, existing: bool, timeout: Timeout
+    ) -> "Changes": ...
