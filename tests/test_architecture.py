@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from fnmatch import fnmatch
 from functools import cache
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Final
 
@@ -94,6 +95,7 @@ EDGE: Final = (
     "shardkv/client/wall_clock.py",
     "shardkv/http/server.py",
     "shardkv/redis/gateway.py",
+    "shardkv/redis/listener.py",
     "shardkv/redis/script_lookahead.py",
     "shardkv/redis/script_process.py",
     "shardkv/node/embedded.py",
@@ -362,6 +364,59 @@ def test_the_client_needs_nothing_of_the_server() -> None:
     assert libraries == {"grpc", "google", "msgpack", "opentelemetry"}  # the last if it is there
     assert not rooms & {"raft/disk", "shardkv/statemachine", "shardkv/server", "shardkv/http"}
     assert "shardkv/client" in rooms and "raft/core/raft.py" not in files
+
+
+def gateway_breaches(source: str, path: str) -> list[str]:
+    """Return a gateway module's imports that cross its boundary, including type-only imports."""
+    allowed = {"access", "interchange", "protocol", "redis", "settings", ""}  # "" is layer 0.
+    if path == "shardkv/redis/store_client.py":
+        allowed.add("client")
+    found = []
+    for name, line in imports(source, path):
+        stem = name.replace(".", "/")
+        files = [file for file in (f"{stem}.py", f"{stem}/__init__.py") if file in OURS]
+        if files and files[0].startswith("shardkv/") and floor(files[0])[1] not in allowed:
+            found.append(f"{path}:{line} imports {name}")
+    return found
+
+
+def import_cycle(texts: Mapping[str, str]) -> list[str]:
+    """Return a cycle among these sources, by path, or an empty list. Type-only imports count."""
+    graph = {
+        path: [f"{name.replace('.', '/')}.py" for name, _ in imports(source, path)]
+        for path, source in texts.items()
+    }
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return list(error.args[1])
+    return []
+
+
+def test_the_gateway_uses_the_client_through_one_module_and_has_no_import_cycle() -> None:
+    texts = {path: (ROOT / path).read_text() for path in sources("shardkv/redis")}
+
+    assert [b for path, source in texts.items() for b in gateway_breaches(source, path)] == []
+    assert import_cycle(texts) == []
+
+
+@pytest.mark.parametrize(
+    ("module", "source"),
+    [
+        ("executor", "from shardkv.client.clerk import Clerk"),
+        ("executor", "if TYPE_CHECKING:\n from ..client import clerk"),
+        ("executor", "from shardkv import Clerk"),
+        ("store_client", "def f():\n import shardkv.node.auth.logins"),
+    ],
+)
+def test_an_import_across_the_gateway_boundary_is_found(module: str, source: str) -> None:
+    assert gateway_breaches(source, f"shardkv/redis/{module}.py") != []
+
+
+def test_a_cycle_through_a_type_only_import_is_found() -> None:
+    texts = {"p/a.py": "from p import b", "p/b.py": "if TYPE_CHECKING:\n from p.a import A"}
+
+    assert set(import_cycle(texts)) == set(texts)
 
 
 def long_functions(source: str) -> set[str]:

@@ -132,3 +132,11 @@ async def _readable(accepted: socket.socket) -> None:
         await there
     finally:
         loop.remove_reader(accepted)
+
+
+def has_certificate(transport: asyncio.BaseTransport) -> bool:
+    """Return whether a connection presented a certificate, or its port does not request one."""
+    connection = transport.get_extra_info("ssl_object")
+    if connection is None or connection.context.verify_mode == ssl.CERT_NONE:
+        return True
+    return connection.getpeercert(binary_form=True) is not None

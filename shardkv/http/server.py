@@ -35,7 +35,7 @@ from httptools import (
 )
 
 from labrpc.grpc.keepalive import UNANSWERED_PINGS_MIN, keep_alive, socket_of, unacked_data
-from labrpc.grpc.tls_port import TlsPort
+from labrpc.grpc.tls_port import TlsPort, has_certificate
 from shardkv.http.app import PROBES
 from shardkv.http.limits import (
     CONNECTIONS_MAX,
@@ -53,7 +53,7 @@ from shardkv.http.limits import (
 )
 from shardkv.http.message import CLOSE, Application, Header, Headers, Peer, Request
 from shardkv.http.problems import MEDIA_TYPE, Problem, internal, retry_after
-from shardkv.node.auth.node_tls import has_certificate, peer_certificate_names
+from shardkv.node.auth.node_tls import peer_certificate_names
 from shardkv.node.open_files import connection_limits, open_file_limit
 
 log = logging.getLogger("shardkv.http.wire")

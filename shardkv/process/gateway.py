@@ -31,7 +31,8 @@ from shardkv.node.auth.node_tls import reloading_context
 from shardkv.process.run import loop_factory, tune_garbage_collector, watch_lifeline
 from shardkv.protocol.access import GATEWAY, GATEWAY_ITSELF, Identity
 from shardkv.redis.accounts import StoreSession
-from shardkv.redis.gateway import Gateway, cannot_listen, serving
+from shardkv.redis.gateway import Gateway
+from shardkv.redis.listener import cannot_listen, serving
 from shardkv.redis.scripts import DISABLED, NO_LUA, has_lua
 from shardkv.settings.tls import CertificateReloader, TlsFiles
 

@@ -18,6 +18,8 @@ It works even while the controller is unavailable.
 USAGE: Final = "access.usage"
 """The RPC that returns `TokenUsage`. A node serves it if and only if it reads table format 2."""
 CALLERS_MAX: Final = 200
+REMEMBERED_SECONDS: Final = 120.0
+"""How long an anonymous caller is remembered. It exceeds the polling interval of most monitors."""
 GATEWAY: Final = "redis-gateway"
 """The sender name that a gateway uses on connections made on behalf of Redis clients."""
 GATEWAY_ITSELF: Final = "redis-gateway-itself"

@@ -10,7 +10,7 @@ An unauthenticated client is the user `anybody`, and its clerk says so explicitl
 no credential, the nodes would fall back to the gateway's certificate and give every client that
 certificate's permissions.
 
-Passwords are checked and throttled as on the nodes (`node/auth/passwords.py`). Tokens are never
+Passwords are checked and throttled as on the nodes (`access/passwords.py`). Tokens are never
 throttled.
 """
 
@@ -20,13 +20,13 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from random import Random
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.access import tokens
+from shardkv.access.passwords import Aside, PasswordChecker, is_valid_login
 from shardkv.access.table import ANYBODY
 from shardkv.access.tokens import Credential
-from shardkv.client.clerk import Clerk
 from shardkv.errors import (
     IncompatibleCluster,
     NotLoggedIn,
@@ -37,9 +37,7 @@ from shardkv.errors import (
     Unavailable,
     WrongLogin,
 )
-from shardkv.node.auth.authenticator import REMEMBERED_SECONDS
-from shardkv.node.auth.passwords import Aside, PasswordChecker, is_valid_login
-from shardkv.protocol.access import Identity
+from shardkv.protocol.access import REMEMBERED_SECONDS, Identity
 from shardkv.redis.batching import CommandBatcher
 from shardkv.redis.counters import Counters
 from shardkv.redis.executor import CommandExecutor
@@ -47,12 +45,10 @@ from shardkv.redis.keyspace_commands import KeyspaceScanner
 from shardkv.redis.pubsub import Channels
 from shardkv.redis.scripts import Scripts, ScriptWorkerPool
 from shardkv.redis.segment_gc import sweep_forever
+from shardkv.redis.store_client import StoreClient
 from shardkv.redis.subscriber_counts import GatewayTally, SubscriberCounts
 from shardkv.redis.value_cache import CACHE_BYTES_MAX
 from shardkv.redis.waiters import Waiters
-
-if TYPE_CHECKING:
-    from shardkv.redis.connection import Connection
 
 log = logging.getLogger("shardkv.redis")
 ACCOUNTS_MAX: Final = 64
@@ -72,7 +68,7 @@ DEFAULT_USER: Final = "default"
 class StoreSession(NamedTuple):
     """A connection to the store under one credential."""
 
-    kv: Clerk
+    kv: StoreClient
     who: Callable[[bool], Awaitable[Identity | None]]
     """Returns the identity that the cluster now assigns to the credential, or None if no node
     responds.
@@ -82,6 +78,7 @@ class StoreSession(NamedTuple):
     """
 
 
+@runtime_checkable
 class Store(Protocol):
     """The store behind a gateway."""
 
@@ -97,6 +94,24 @@ class Store(Protocol):
 
     async def salt(self) -> bytes:
         """Return the password salt (empty if there are no users), or raise `ShardKVError`."""
+
+
+class Peer(Protocol):
+    """A `Connection`, as its account, the gateway and other connections see it."""
+
+    id: int
+    address: bytes
+
+    @property
+    def needs_auth(self) -> bool: ...
+    @property
+    def is_subscribed(self) -> bool: ...
+    @property
+    def has_run_commands(self) -> bool: ...
+    def client_info(self) -> bytes: ...
+    def close_after_replies(self) -> None: ...
+    def close_gracefully(self) -> None: ...
+    def abort(self) -> None: ...
 
 
 class Account:
@@ -131,7 +146,7 @@ class Account:
         )
         self.listing = KeyspaceScanner(self.kv, rng)
         runner.reader.list_keys = self.listing.row
-        self.connections: dict[Connection, None] = {}
+        self.connections: dict[Peer, None] = {}
         self.was_used = False
         self.hints: dict[bytes, bytes] = {}
 

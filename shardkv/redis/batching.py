@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
-from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import InvalidArgument, NotAllowed, OutcomeUnknown, Unavailable
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.blocking import keys_of
@@ -28,6 +27,7 @@ from shardkv.redis.data.rows import store_key
 from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.outages import RunDeadline, wait_out_outage, waits_for_store
 from shardkv.redis.scripts import SCRIPTS
+from shardkv.redis.store_client import RetryPolicy
 
 ROUND_COMMANDS_MAX: Final = 512
 ROUND_SCRIPTS_MAX: Final = 64

@@ -7,8 +7,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
-from shardkv.client.clerk import Clerk
-from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import (
     CheckFailed,
     DiskFull,
@@ -23,6 +21,7 @@ from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of
 from shardkv.redis.data.rows import ReadRow, is_loaded
 from shardkv.redis.segment_staging import stage, staged_homes
+from shardkv.redis.store_client import RetryPolicy, StoreClient
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
 from shardkv.transactions import Version, Written
@@ -43,7 +42,11 @@ class Committer:
     """
 
     def __init__(
-        self, kv: Clerk, clock: Callable[[], float], cache: ValueCache, pace: ContentionBackoff
+        self,
+        kv: StoreClient,
+        clock: Callable[[], float],
+        cache: ValueCache,
+        pace: ContentionBackoff,
     ) -> None:
         self._kv = kv
         self._clock = clock

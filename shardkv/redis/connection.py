@@ -18,9 +18,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
-from shardkv.client.clerk import for_each_key
+from labrpc.grpc.tls_port import has_certificate
 from shardkv.errors import (
     InvalidArgument,
     NotAllowed,
@@ -34,8 +34,8 @@ from shardkv.errors import (
 )
 from shardkv.file_errors import IsAFile
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
-from shardkv.node.auth.node_tls import has_certificate
 from shardkv.redis import fast_path
+from shardkv.redis.accounts import Account
 from shardkv.redis.commands.blocking import KINDS, may_wait
 from shardkv.redis.commands.table import COMMANDS, Call, check_arity
 from shardkv.redis.data.replies import (
@@ -50,6 +50,7 @@ from shardkv.redis.data.replies import (
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.disconnects import GAVE_UP_SECONDS, LingeringClose
 from shardkv.redis.errors import NO_AUTH, error_reply_for, loading
+from shardkv.redis.gateway import Gateway
 from shardkv.redis.keyspace_commands import WHOLE, check_permissions
 from shardkv.redis.outages import Disconnect, is_outage, wait_out_outage, waits_for_store
 from shardkv.redis.parsing import MalformedRequest, OversizedRequest, Parser, single_get_or_set
@@ -69,11 +70,8 @@ from shardkv.redis.server_commands import (
     WHILE_LOADING,
     user_name,
 )
+from shardkv.redis.store_client import for_each_key
 from shardkv.redis.transaction import FAILED_WATCH, KeyspaceQuery, QueuedCommand, TransactionState
-
-if TYPE_CHECKING:
-    from shardkv.redis.accounts import Account
-    from shardkv.redis.gateway import Gateway
 
 T = TypeVar("T")
 log = logging.getLogger("shardkv.redis")
@@ -138,7 +136,7 @@ class Connection(asyncio.Protocol):
         passed_cert_check: False if the client lacks a required certificate, so it must log in.
     """
 
-    def __init__(self, gateway: "Gateway") -> None:
+    def __init__(self, gateway: Gateway) -> None:
         self.gateway = gateway
         self.id = 0
         self.user: Account | None = None
@@ -416,13 +414,13 @@ class Connection(asyncio.Protocol):
     # Authentication
 
     @property
-    def account(self) -> "Account":
+    def account(self) -> Account:
         """The account that commands run as, with the user's clerk and caches."""
         assert self.user is not None, "unauthenticated connections must be rejected earlier"
         return self.user
 
     @property
-    def _default_user(self) -> "Account | None":
+    def _default_user(self) -> Account | None:
         return self.gateway.accounts.anybody if self.passed_cert_check else None
 
     @property
@@ -437,7 +435,7 @@ class Connection(asyncio.Protocol):
         """Whether the client's last command was anything other than AUTH or HELLO."""
         return self._last_command not in ("NULL", "auth", "hello")
 
-    def set_user(self, user: "Account | None") -> None:
+    def set_user(self, user: Account | None) -> None:
         """Switch to another account. No command may be in flight."""
         if self.user is not None:
             self.user.connections.pop(self, None)
@@ -496,13 +494,6 @@ class Connection(asyncio.Protocol):
         self._is_closing = True
         self._requests.clear()
         self._unparsed.clear()
-
-    def kill(self, killer: "Connection") -> None:
-        """Handle `CLIENT KILL`. A connection that kills itself receives the reply first."""
-        if killer is self:
-            self.close_after_replies()
-        else:
-            self.abort()
 
     def abort(self) -> None:
         """Close the connection immediately, as on shutdown, and drop its queued commands."""

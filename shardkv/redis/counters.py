@@ -19,10 +19,10 @@ from dataclasses import dataclass
 from typing import Final
 from zlib import crc32
 
-from shardkv.client.clerk import Clerk
 from shardkv.errors import CheckFailed, NotANumber
 from shardkv.redis.commands.strings import integer
 from shardkv.redis.data.replies import ErrorReply
+from shardkv.redis.store_client import StoreClient
 from shardkv.transactions import Add, Checked, Value, Version
 from shardkv.types import KEEP
 
@@ -50,7 +50,7 @@ class _Expectation:
 class Counters:
     """Adds to integers on behalf of one user."""
 
-    def __init__(self, kv: Clerk) -> None:
+    def __init__(self, kv: StoreClient) -> None:
         self._kv = kv
         self._time = asyncio.get_running_loop().time
         # Keyed by checksum to bound the memory. A collision only makes a check fail.

@@ -25,8 +25,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from shardkv.client.clerk import Clerk
-from shardkv.client.txn.optimistic import RetryPolicy, next_turn
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.redis_segments import is_immutable
 from shardkv.redis.commands.table import Call
@@ -49,6 +47,7 @@ from shardkv.redis.locked_reads import holds, read_locked
 from shardkv.redis.row_reader import ROWS_BYTES_MAX, RowReader, drop_segments
 from shardkv.redis.script_rows import ScriptRows, version_checks
 from shardkv.redis.scripts import SCRIPTS, Scripts
+from shardkv.redis.store_client import RetryPolicy, StoreClient, next_turn
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
 from shardkv.transactions import Written
@@ -73,7 +72,7 @@ class CommandExecutor:
 
     def __init__(
         self,
-        kv: Clerk,
+        kv: StoreClient,
         clock: Callable[[], float],
         scripts: Scripts | None = None,
     ) -> None:

@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from shardkv.client.clerk import Clerk
 from shardkv.errors import CheckFailed, ValueTooLong
 from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.protocol.files import HEAD
@@ -21,6 +20,7 @@ from shardkv.redis.counters import Counters
 from shardkv.redis.data.replies import OK, Reply
 from shardkv.redis.data.rows import ReadRow, Rows, store_key
 from shardkv.redis.evaluation import execute_calls, overwrites
+from shardkv.redis.store_client import StoreClient
 from shardkv.redis.value_cache import ValueCache
 from shardkv.transactions import Version, Written
 from shardkv.types import Append, Delete
@@ -44,7 +44,7 @@ class PendingCall(NamedTuple):
 
 
 def begin(
-    kv: Clerk, call: Call, clock: Callable[[], float], cache: ValueCache, counters: Counters
+    kv: StoreClient, call: Call, clock: Callable[[], float], cache: ValueCache, counters: Counters
 ) -> PendingCall | None:
     """Start a command, or return None if it has no fast path.
 
@@ -86,7 +86,7 @@ def begin(
 
 
 def begin_plain(
-    kv: Clerk, name: bytes, value: bytes | None, cache: ValueCache
+    kv: StoreClient, name: bytes, value: bytes | None, cache: ValueCache
 ) -> PendingCall | None:
     """Start a `GET`, or a `SET` without options if `value` is given.
 
@@ -146,7 +146,7 @@ def _run_on_row(
 
 
 def _begin_write(
-    kv: Clerk, call: Call, name: bytes, clock: Callable[[], float], counters: Counters
+    kv: StoreClient, call: Call, name: bytes, clock: Callable[[], float], counters: Counters
 ) -> PendingCall | None:
     """Start a write that needs an asyncio task, or return None if it has no fast path."""
     args = call.args
@@ -176,7 +176,7 @@ def _begin_write(
     return None
 
 
-async def _expire(kv: Clerk, name: bytes, ttl: float) -> bool:
+async def _expire(kv: StoreClient, name: bytes, ttl: float) -> bool:
     """Set a TTL with an empty append, which unlike `Clerk.expire` changes the version.
 
     A transaction that has read the old TTL, such as a `RENAME` on another gateway, then conflicts.
@@ -187,7 +187,7 @@ async def _expire(kv: Clerk, name: bytes, ttl: float) -> bool:
         return await kv.expire(name, ttl)
 
 
-async def _write_if_exists(kv: Clerk, write: Written) -> bool:
+async def _write_if_exists(kv: StoreClient, write: Written) -> bool:
     """Apply a write and return True, unless its key does not exist or has expired."""
     retry_policy = kv.retry_policy(None)
     # The query makes the store remove a key whose TTL has elapsed, which the check would not do.

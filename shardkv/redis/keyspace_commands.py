@@ -14,7 +14,6 @@ from typing import Final
 import msgpack
 
 from shardkv.access.rules import denial_message
-from shardkv.client.clerk import Clerk, for_each_key
 from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
 from shardkv.protocol.access import Identity
@@ -28,6 +27,7 @@ from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.data.rows import DATABASES, LISTINGS, ReadRow, store_key
 from shardkv.redis.data.values import type_of_data
 from shardkv.redis.segment_gc import may_list, sweep
+from shardkv.redis.store_client import StoreClient, for_each_key
 
 CURSORS_MAX: Final = 65_536
 CURSORS_BYTES_MAX: Final = 4 * MIB
@@ -46,7 +46,7 @@ HIDDEN_END: Final = HIDDEN + b"\xff" * (KEY_BYTES_MAX - 2)
 class KeyspaceScanner:
     """Runs keyspace commands and tracks the open `SCAN` cursors."""
 
-    def __init__(self, kv: Clerk, rng: Random) -> None:
+    def __init__(self, kv: StoreClient, rng: Random) -> None:
         self._kv = kv
         self._rng = rng
         self._cursors: dict[int, bytes] = {}  # Maps each cursor to the key to resume after.

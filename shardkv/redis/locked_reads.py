@@ -9,12 +9,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from shardkv.client.clerk import Clerk
-from shardkv.client.engine.arguments import octets
-from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import CheckFailed, OutcomeUnknown
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow
+from shardkv.redis.store_client import RetryPolicy, StoreClient, octets
 from shardkv.transactions import Version
 
 LOCKED_SECONDS_MAX: Final = 30.0
@@ -22,7 +20,7 @@ LOCKED_SECONDS_MAX: Final = 30.0
 
 
 async def read_locked(
-    kv: Clerk,
+    kv: StoreClient,
     checks: Sequence[Version],
     read: Callable[[Sequence[bytes], dict[bytes, ReadRow], RetryPolicy], Awaitable[None]],
     retry_policy: RetryPolicy,

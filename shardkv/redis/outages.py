@@ -15,10 +15,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeVar
 
-from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import OutcomeUnknown, Overloaded, ShardKVError, Unavailable
 from shardkv.redis.commands.table import Call
 from shardkv.redis.scripts import SCRIPTS
+from shardkv.redis.store_client import RetryPolicy
 
 T = TypeVar("T")
 

@@ -21,7 +21,6 @@ from os.path import commonprefix
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
-from shardkv.client.clerk import Clerk
 from shardkv.errors import Closed, NotAllowed, ShardKVError
 from shardkv.limits import MIB
 from shardkv.redis.data.matching import matcher
@@ -36,6 +35,7 @@ from shardkv.redis.data.pubsub_registrations import Topic
 from shardkv.redis.data.replies import Encoded, ErrorReply, Push, Reply, encode
 from shardkv.redis.errors import error_reply_for
 from shardkv.redis.keyspace_commands import literal_prefix
+from shardkv.redis.store_client import StoreClient
 from shardkv.redis.subscriber_counts import GatewayTally, Registrar, Tally
 
 UNSENT_BYTES_MAX: Final = 32 * MIB
@@ -280,7 +280,7 @@ class _Source:
 class Channels:
     """The subscriptions of one user's clients, and the watches that feed them."""
 
-    def __init__(self, kv: Clerk, audience: GatewayTally, clock: Callable[[], float]) -> None:
+    def __init__(self, kv: StoreClient, audience: GatewayTally, clock: Callable[[], float]) -> None:
         self._kv, self._audience, self._clock = kv, audience, clock
         self.registrar = Registrar(kv, audience)
         self._sources: dict[bytes, _Source] = {}

@@ -5,8 +5,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Final
 
-from shardkv.client.clerk import Clerk, for_each_key
-from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import TooStale
 from shardkv.file_errors import IsAFile
 from shardkv.limits import MIB
@@ -15,6 +13,7 @@ from shardkv.redis.data.pubsub_messages import MESSAGES, channel_of
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import LISTINGS, ReadRow
 from shardkv.redis.data.values import Segment
+from shardkv.redis.store_client import RetryPolicy, StoreClient, for_each_key
 from shardkv.redis.transaction import extra_seconds
 from shardkv.redis.value_cache import ValueCache
 
@@ -31,7 +30,7 @@ class RowReader:
         list_keys: Loads the rows for `Rows.listed`.
     """
 
-    def __init__(self, kv: Clerk, cache: ValueCache) -> None:
+    def __init__(self, kv: StoreClient, cache: ValueCache) -> None:
         self._kv = kv
         self._cache = cache
         self.count_subscribers: Callable[[bytes], Awaitable[int]] = _no_subscribers

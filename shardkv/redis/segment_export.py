@@ -8,14 +8,13 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
-from shardkv.client.clerk import Clerk
-from shardkv.client.import_export import RowToExport
 from shardkv.errors import Unavailable
 from shardkv.interchange.redis_segments import parse_head
 from shardkv.protocol.lists import Listed
 from shardkv.protocol.redis_segments import segment_key
 from shardkv.redis.data.values import decode_value
 from shardkv.redis.segment_gc import Branches, reachable
+from shardkv.redis.store_client import RowToExport, StoreClient
 from shardkv.util.text import quoted
 
 ATTEMPTS: Final = 100
@@ -30,7 +29,7 @@ class SegmentExporter:
         damaged: The number of collections that were left out because their segments are missing.
     """
 
-    def __init__(self, kv: Clerk) -> None:
+    def __init__(self, kv: StoreClient) -> None:
         self._kv = kv
         self.damaged = 0
 

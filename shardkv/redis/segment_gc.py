@@ -29,7 +29,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidArgument, NotAllowed, ShardKVError, VersionMismatch
 from shardkv.file_errors import IsAFile
 from shardkv.limits import KEY_BYTES_MAX
@@ -38,6 +37,7 @@ from shardkv.redis.data.segments import decode_segment
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.tree import Branch
 from shardkv.redis.data.values import CorruptValue, decode_value
+from shardkv.redis.store_client import StoreClient
 from shardkv.util.text import quoted
 
 log = logging.getLogger("shardkv.redis")
@@ -54,7 +54,7 @@ Branches = dict[int, list[int]]
 """The children of each branch segment that has been read."""
 
 
-async def sweep_forever(kv: Clerk) -> None:
+async def sweep_forever(kv: StoreClient) -> None:
     """Collect garbage periodically.
 
     One gateway in the cluster sweeps each hour, as a user who may write every key.
@@ -75,14 +75,14 @@ async def sweep_forever(kv: Clerk) -> None:
             log.warning("garbage collection of segments failed and will be retried: %s", error)
 
 
-async def sweep(kv: Clerk, prefix: bytes) -> None:
+async def sweep(kv: StoreClient, prefix: bytes) -> None:
     """Delete the orphaned segments under this prefix, if the user has permission."""
     with suppress(NotAllowed):
         for home, segments in (await find_orphans(kv, prefix)).items():
             await _collect(kv, home, segments)
 
 
-async def may_list(kv: Clerk, prefix: bytes) -> bool:
+async def may_list(kv: StoreClient, prefix: bytes) -> bool:
     """Return whether the user has permission to list the segments under this prefix."""
     try:
         await kv.list_page(prefix, limit=1)
@@ -91,13 +91,13 @@ async def may_list(kv: Clerk, prefix: bytes) -> bool:
     return True
 
 
-async def delete(kv: Clerk, names: Sequence[bytes]) -> None:
+async def delete(kv: StoreClient, names: Sequence[bytes]) -> None:
     """Delete segments that the caller has written or has dropped from its collection."""
     for at in range(0, len(names), DELETED_AT_ONCE):
         await asyncio.gather(*[kv.delete(name) for name in names[at : at + DELETED_AT_ONCE]])
 
 
-async def find_orphans(kv: Clerk, prefix: bytes) -> dict[bytes, dict[bytes, int]]:
+async def find_orphans(kv: StoreClient, prefix: bytes) -> dict[bytes, dict[bytes, int]]:
     """Return the homes under this prefix that have garbage, with their orphans' keys and versions.
 
     A home that is itself the only garbage has no orphans.
@@ -126,7 +126,7 @@ def _skipping(home: bytes) -> Iterator[None]:
         log.debug("garbage collection skipped %s: %s", quoted(home), error)
 
 
-async def _verified_segments(kv: Clerk, names: Sequence[bytes]) -> dict[bytes, int]:
+async def _verified_segments(kv: StoreClient, names: Sequence[bytes]) -> dict[bytes, int]:
     """Return the versions of those keys that hold a segment."""
     found = {}
     for at in range(0, len(names), READ_AT_ONCE):
@@ -138,7 +138,7 @@ async def _verified_segments(kv: Clerk, names: Sequence[bytes]) -> dict[bytes, i
     return found
 
 
-async def _collect(kv: Clerk, home: bytes, suspects: Mapping[bytes, int]) -> None:
+async def _collect(kv: StoreClient, home: bytes, suspects: Mapping[bytes, int]) -> None:
     """Take steps 2 to 4 for one result of `find_orphans`."""
     with _skipping(home):
         owner, version = await kv.get_row(home)
@@ -153,13 +153,13 @@ async def _collect(kv: Clerk, home: bytes, suspects: Mapping[bytes, int]) -> Non
             await asyncio.gather(*[_delete_version(kv, name, suspects[name]) for name in some])
 
 
-async def _delete_version(kv: Clerk, name: bytes, version: int) -> None:
+async def _delete_version(kv: StoreClient, name: bytes, version: int) -> None:
     with suppress(VersionMismatch):  # The key has been deleted or rewritten since it was verified.
         await kv.delete(name, if_version=version)
 
 
 async def _unused(
-    kv: Clerk, home: bytes, owner: bytes | None, names: Collection[bytes]
+    kv: StoreClient, home: bytes, owner: bytes | None, names: Collection[bytes]
 ) -> list[bytes]:
     """Return those of a home's keys that no collection refers to, as far as that is certain.
 
@@ -186,13 +186,13 @@ async def _unused(
     return []
 
 
-async def _value_at(kv: Clerk, name: bytes | None) -> Value | None:
+async def _value_at(kv: StoreClient, name: bytes | None) -> Value | None:
     """Return the collection at a key, or None if the key holds none."""
     value = decode_value((await kv.row_of(name)).value or b"") if name else None
     return value if isinstance(value, Value) else None
 
 
-async def reachable(kv: Clerk, value: Value, branches: Branches) -> set[int] | None:
+async def reachable(kv: StoreClient, value: Value, branches: Branches) -> set[int] | None:
     """Return the numbers of a value's segments, or None if a branch is missing."""
     found: set[int] = set()
     for tree in value.trees:

@@ -9,11 +9,10 @@ version before it deletes anything (`segment_gc.py`), which makes the commit fai
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from shardkv.client.clerk import Clerk
-from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.redis_segments import parse_segment_key
+from shardkv.redis.store_client import RetryPolicy, StoreClient
 from shardkv.transactions import Version, Written
 from shardkv.types import Put
 
@@ -33,7 +32,7 @@ class Staged(NamedTuple):
     """The keys that were written, which are garbage if the commit is rejected."""
 
 
-async def stage(kv: Clerk, writes: Sequence[Written], retry_policy: RetryPolicy) -> Staged:
+async def stage(kv: StoreClient, writes: Sequence[Written], retry_policy: RetryPolicy) -> Staged:
     """Write the new segments among these writes now, if they are too many for the transaction.
 
     Raises:

@@ -2,10 +2,11 @@
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from shardkv.access.table import ANYBODY
 from shardkv.limits import INTEGER_MAX, VALUE_BYTES_MAX
+from shardkv.redis.accounts import Account, Peer
 from shardkv.redis.commands.key_positions import all_keys
 from shardkv.redis.commands.keys import database
 from shardkv.redis.commands.strings import SYNTAX, integer
@@ -13,13 +14,11 @@ from shardkv.redis.commands.table import COMMANDS, Call, check_arity
 from shardkv.redis.data.matching import matcher
 from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
 from shardkv.redis.errors import NO_AUTH
+from shardkv.redis.gateway import Gateway
 from shardkv.redis.keyspace_commands import WHOLE
 from shardkv.redis.process_usage import cpu_fields, memory_fields
 from shardkv.redis.pubsub import SUBSCRIPTIONS
 from shardkv.version import __version__
-
-if TYPE_CHECKING:
-    from shardkv.redis.connection import Connection
 
 REDIS_VERSION: Final = b"7.0.15"
 """The Redis version that the gateway reports. Clients avoid commands that are newer."""
@@ -29,7 +28,22 @@ UNANSWERED: Final = {b"ON": 0, b"SKIP": 2, b"OFF": INTEGER_MAX}
 Args = Sequence[bytes]
 
 
-def ping(here: "Connection", args: Args) -> Reply:
+class Caller(Peer, Protocol):
+    """The `Connection` that sent a command."""
+
+    gateway: Gateway
+    user: Account | None
+    name: bytes
+    library: dict[bytes, bytes]
+    db: int
+    protocol: int
+    replies_to_skip: int
+
+    async def log_in(self, name: bytes | None, secret: bytes) -> None: ...
+    def reset(self) -> None: ...
+
+
+def ping(here: Caller, args: Args) -> Reply:
     if len(args) > 1:
         raise ErrorReply("ERR wrong number of arguments for 'ping' command")
     if here.is_subscribed and here.protocol == 2:
@@ -37,26 +51,26 @@ def ping(here: "Connection", args: Args) -> Reply:
     return args[0] if args else SimpleString(b"PONG")
 
 
-def echo(here: "Connection", args: Args) -> Reply:
+def echo(here: Caller, args: Args) -> Reply:
     return args[0]
 
 
-def select(here: "Connection", args: Args) -> Reply:
+def select(here: Caller, args: Args) -> Reply:
     here.db = database(args[0])
     return OK
 
 
-def quit_(here: "Connection", args: Args) -> Reply:
+def quit_(here: Caller, args: Args) -> Reply:
     here.close_after_replies()
     return OK
 
 
-def reset(here: "Connection", args: Args) -> Reply:
+def reset(here: Caller, args: Args) -> Reply:
     here.reset()
     return SimpleString(b"RESET")
 
 
-async def hello(here: "Connection", args: Args) -> Reply:
+async def hello(here: Caller, args: Args) -> Reply:
     words = deque(args)
     protocol, name, login = here.protocol, here.name, None
     if words:
@@ -91,14 +105,14 @@ async def hello(here: "Connection", args: Args) -> Reply:
     }
 
 
-async def auth(here: "Connection", args: Args) -> Reply:
+async def auth(here: Caller, args: Args) -> Reply:
     if len(args) > 2:
         raise ErrorReply(SYNTAX)
     await here.log_in(args[0] if len(args) == 2 else None, args[-1])
     return OK
 
 
-def acl(here: "Connection", args: Args) -> Reply:
+def acl(here: Caller, args: Args) -> Reply:
     if args[0].upper() != b"WHOAMI" or len(args) != 1:
         raise ErrorReply(
             "ERR ACL supports only WHOAMI; manage the cluster's users with `shardkv user`"
@@ -106,7 +120,7 @@ def acl(here: "Connection", args: Args) -> Reply:
     return user_name(here)
 
 
-def _peers(here: "Connection") -> list["Connection"]:
+def _peers(here: Caller) -> list[Peer]:
     """Return the connections that this one may list and kill: those of the same user."""
     return [here] if here.user is None else [*here.user.connections]
 
@@ -119,7 +133,7 @@ def _name(text: bytes) -> bytes:
     return text
 
 
-def user_name(here: "Connection") -> bytes:
+def user_name(here: Caller) -> bytes:
     """Return the connection's user name, with Redis's `default` for the anonymous user."""
     name = ANYBODY if here.user is None else here.user.who.name
     return b"default" if name == ANYBODY else name.encode()
@@ -132,7 +146,7 @@ def _no_such(command: str, word: bytes, served: str) -> ErrorReply:
     )
 
 
-def client(here: "Connection", args: Args) -> Reply:
+def client(here: Caller, args: Args) -> Reply:
     match args[0].upper(), *args[1:]:
         case [b"ID"]:
             return here.id
@@ -171,17 +185,20 @@ def client(here: "Connection", args: Args) -> Reply:
     raise _no_such("CLIENT", args[0], served)
 
 
-def _listed(connections: Sequence["Connection"]) -> bytes:
+def _listed(connections: Sequence[Peer]) -> bytes:
     return b"".join([each.client_info() + b"\n" for each in connections])
 
 
-def _kill(here: "Connection", connections: Sequence["Connection"]) -> int:
+def _kill(here: Caller, connections: Sequence[Peer]) -> int:
     for each in connections:
-        each.kill(here)
+        if each is here:  # A connection that kills itself receives the reply first.
+            each.close_after_replies()
+        else:
+            each.abort()
     return len(connections)
 
 
-def _chosen(here: "Connection", words: Args, *, skips_itself: bool) -> list["Connection"]:
+def _chosen(here: Caller, words: Args, *, skips_itself: bool) -> list[Peer]:
     """Return the connections that match all filters in `words`."""
     if len(words) % 2:
         raise ErrorReply(SYNTAX)
@@ -193,7 +210,7 @@ def _chosen(here: "Connection", words: Args, *, skips_itself: bool) -> list["Con
         elif word == b"ADDR":
             found = [each for each in found if each.address == text]
         elif word == b"USER":
-            found = [each for each in found if user_name(each) == text]
+            found = found if user_name(here) == text else []  # All peers have the same user.
         elif word == b"TYPE":
             if text.lower() not in (b"normal", b"pubsub", b"master", b"replica", b"slave"):
                 raise ErrorReply(
@@ -208,7 +225,7 @@ def _chosen(here: "Connection", words: Args, *, skips_itself: bool) -> list["Con
     return [each for each in found if not (skips_itself and each is here)]
 
 
-def info(here: "Connection", args: Args) -> Reply:
+def info(here: Caller, args: Args) -> Reply:
     gateway = here.gateway
     sections: dict[str, dict[str, object]] = {
         "Server": {
@@ -303,7 +320,7 @@ HINTS: Final[Mapping[bytes, bytes]] = {
 """Redis memory tuning settings. They are accepted and reported back, but have no effect."""
 
 
-def config(here: "Connection", args: Args) -> Reply:
+def config(here: Caller, args: Args) -> Reply:
     hints = {} if here.user is None else here.user.hints
     match args[0].upper(), *args[1:]:
         case [b"GET", *patterns] if 0 < len(patterns) <= len(SETTINGS) + len(HINTS):
@@ -330,7 +347,7 @@ def config(here: "Connection", args: Args) -> Reply:
     raise _no_such("CONFIG", args[0], "GET, SET and RESETSTAT")
 
 
-def command(here: "Connection", args: Args) -> Reply:
+def command(here: Caller, args: Args) -> Reply:
     word = args[0].upper() if args else b""
     if word == b"COUNT":
         return len(SERVED)
@@ -376,17 +393,17 @@ def _keys(words: Args) -> Reply:
     raise ErrorReply("ERR The command has no key arguments")
 
 
-def time(here: "Connection", args: Args) -> Reply:
+def time(here: Caller, args: Args) -> Reply:
     seconds, micros = divmod(int(here.gateway.clock() * 1_000_000), 1_000_000)
     return [b"%d" % seconds, b"%d" % micros]
 
 
-def nothing(here: "Connection", args: Args) -> Reply:
+def nothing(here: Caller, args: Args) -> Reply:
     """Reply OK to a no-op: reads are always up to date, and writes are always on disk."""
     return OK
 
 
-def wait(here: "Connection", args: Args) -> Reply:
+def wait(here: Caller, args: Args) -> Reply:
     """Return the requested number of replicas immediately.
 
     Every acknowledged write is already on a quorum of replicas and survives failover, which is the
@@ -398,16 +415,16 @@ def wait(here: "Connection", args: Args) -> Reply:
     return max(count, 0)
 
 
-def role(here: "Connection", args: Args) -> Reply:
+def role(here: Caller, args: Args) -> Reply:
     return [b"master", 0, []]
 
 
-def cluster(here: "Connection", args: Args) -> Reply:
+def cluster(here: Caller, args: Args) -> Reply:
     """Return the error text by which clients detect that Redis Cluster is disabled."""
     raise ErrorReply("ERR This instance has cluster support disabled")
 
 
-def slowlog(here: "Connection", args: Args) -> Reply:
+def slowlog(here: Caller, args: Args) -> Reply:
     """Report an empty slow log, for metrics exporters that query it."""
     answers: dict[bytes, Reply] = {b"GET": [], b"LEN": 0, b"RESET": OK}
     if args[0].upper() not in answers:
@@ -415,24 +432,24 @@ def slowlog(here: "Connection", args: Args) -> Reply:
     return answers[args[0].upper()]
 
 
-def bgsave(here: "Connection", args: Args) -> Reply:
+def bgsave(here: Caller, args: Args) -> Reply:
     """Report success without doing anything; see `lastsave`."""
     return SimpleString(b"Background saving started")
 
 
-def function(here: "Connection", args: Args) -> Reply:
+def function(here: Caller, args: Args) -> Reply:
     """Accept only `FUNCTION FLUSH`, which is a no-op because there are no functions."""
     if args[0].upper() != b"FLUSH":
         raise ErrorReply("ERR functions are not supported")
     return OK
 
 
-def lastsave(here: "Connection", args: Args) -> Reply:
+def lastsave(here: Caller, args: Args) -> Reply:
     """Return the current time, because every acknowledged write is already on disk."""
     return int(here.gateway.clock())
 
 
-ABOUT: Final[Mapping[str, tuple[Callable[["Connection", Args], Reply], int]]] = {
+ABOUT: Final[Mapping[str, tuple[Callable[[Caller, Args], Reply], int]]] = {
     "acl": (acl, -2),
     "bgsave": (bgsave, -1),
     "client": (client, -2),
@@ -456,7 +473,7 @@ ABOUT: Final[Mapping[str, tuple[Callable[["Connection", Args], Reply], int]]] = 
     "wait": (wait, 3),
 }
 """The server commands, each with its arity as in `table.py`."""
-LOGINS: Final[Mapping[str, tuple[Callable[["Connection", Args], Awaitable[Reply]], int]]] = {
+LOGINS: Final[Mapping[str, tuple[Callable[[Caller, Args], Awaitable[Reply]], int]]] = {
     "auth": (auth, -2),
     "hello": (hello, -1),
 }

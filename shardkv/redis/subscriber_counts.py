@@ -21,7 +21,6 @@ from typing import Final
 
 from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.access.permissions import ALL, KeyPermissions
-from shardkv.client.clerk import Clerk, for_each_key
 from shardkv.errors import NotAllowed, ShardKVError
 from shardkv.protocol.access import Identity
 from shardkv.redis.data import pubsub_registrations as stored
@@ -30,6 +29,7 @@ from shardkv.redis.data.pubsub_messages import CHANNEL_BYTES_MAX, message_key_pr
 from shardkv.redis.data.pubsub_registrations import Topic
 from shardkv.redis.data.replies import REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.keyspace_commands import literal_prefix
+from shardkv.redis.store_client import StoreClient, for_each_key
 from shardkv.types import Version
 
 log = logging.getLogger("shardkv.redis")
@@ -97,7 +97,7 @@ class Registrar:
     One task does all writes, so those of a key never overtake each other.
     """
 
-    def __init__(self, kv: Clerk, local: GatewayTally) -> None:
+    def __init__(self, kv: StoreClient, local: GatewayTally) -> None:
         self._kv, self._local = kv, local
         self._owner = local.new_owner()
         self._counts: Counter[bytes] = Counter()
@@ -195,7 +195,7 @@ class SubscriberCounts:
         who: Returns the user's current permissions.
     """
 
-    def __init__(self, kv: Clerk, local: GatewayTally, who: Callable[[], Identity]) -> None:
+    def __init__(self, kv: StoreClient, local: GatewayTally, who: Callable[[], Identity]) -> None:
         self._kv, self._local, self._who = kv, local, who
         self._loop = asyncio.get_running_loop()
         # Reads that may be reused, with the time until which they may, oldest first.

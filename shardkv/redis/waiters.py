@@ -30,7 +30,6 @@ from itertools import count, islice
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
-from shardkv.client.clerk import Clerk
 from shardkv.errors import Closed, Overloaded, ShardKVError, Unavailable
 from shardkv.redis.batching import CommandBatcher, Request, names_of
 from shardkv.redis.commands.arguments import Args, integer
@@ -41,6 +40,7 @@ from shardkv.redis.data.rows import BlockingAttempt, store_key
 from shardkv.redis.data.stream import Stream
 from shardkv.redis.errors import error_reply_for
 from shardkv.redis.outages import Contended, Disconnect, wait_out_outage
+from shardkv.redis.store_client import StoreClient
 
 log = logging.getLogger("shardkv.redis")
 WOKEN_AT_ONCE: Final = 8
@@ -99,7 +99,7 @@ class _WaitQueue:
 class Waiters:
     """The blocked clients of one user."""
 
-    def __init__(self, kv: Clerk, rounds: CommandBatcher) -> None:
+    def __init__(self, kv: StoreClient, rounds: CommandBatcher) -> None:
         self._kv, self._rounds = kv, rounds
         self._loop = asyncio.get_running_loop()
         self._lines: dict[bytes, _WaitQueue] = {}

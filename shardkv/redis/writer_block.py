@@ -14,8 +14,8 @@ import logging
 from contextlib import suppress
 from typing import Final
 
-from shardkv.client.clerk import Clerk
 from shardkv.errors import ShardKVError
+from shardkv.redis.store_client import StoreClient
 
 log = logging.getLogger("shardkv.redis")
 BLOCK_SECONDS_MAX: Final = 2.0
@@ -25,7 +25,7 @@ BLOCK_SECONDS_MAX: Final = 2.0
 class WriterBlock:
     """The read locks of one run."""
 
-    def __init__(self, kv: Clerk) -> None:
+    def __init__(self, kv: StoreClient) -> None:
         self._kv = kv
         self._names: dict[bytes, bool] = {}
         self._holder: tuple[asyncio.Task[None], asyncio.Event] | None = None

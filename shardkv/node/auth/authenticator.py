@@ -2,16 +2,13 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from shardkv.access.table import ANYBODY, TIME_MAX, SecretKind, User, UserIndex
 from shardkv.access.tokens import NOBODY, Credential
 from shardkv.errors import TokenExpired, Unavailable, WrongLogin
 from shardkv.node.auth.audit import AuditEvent, AuditLog, Door
-from shardkv.protocol.access import CALLERS_MAX, ConnectedClient
-
-REMEMBERED_SECONDS: Final = 120.0
-"""How long an anonymous caller is remembered. It exceeds the polling interval of most monitors."""
+from shardkv.protocol.access import CALLERS_MAX, REMEMBERED_SECONDS, ConnectedClient
 
 
 def no_clock() -> float:

@@ -1,8 +1,8 @@
 """Token and password authentication for HTTP, typed gRPC and the web UI.
 
 shardkv's own clients derive a token from a password. The clients of these endpoints send the
-password itself, so the node derives the token and throttles guessing (`passwords.py`). Tokens
-cannot be guessed, so they are never throttled.
+password itself, so the node derives the token and throttles guessing (`access/passwords.py`).
+Tokens cannot be guessed, so they are never throttled.
 
 These clients send their credentials with every request, so a successful login is cached. The cache
 never changes an outcome, because it maintains these invariants:
@@ -21,10 +21,10 @@ from hashlib import blake2s
 from typing import Final
 
 from shardkv.access import tokens
+from shardkv.access.passwords import Aside, PasswordChecker, Source
 from shardkv.access.table import ANYBODY, User, UserIndex
 from shardkv.errors import InvalidArgument, NotLoggedIn, TooManyLogins, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.node.auth.passwords import Aside, PasswordChecker, Source
 
 CACHED_MAX: Final = 4096
 """Maximum number of (credential, address) pairs whose login is cached."""

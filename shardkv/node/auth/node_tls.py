@@ -211,11 +211,3 @@ def peer_certificate_names(transport: Any) -> tuple[str, ...]:
     connection = transport.get_extra_info("ssl_object")
     shown = None if connection is None else connection.getpeercert()
     return tuple(name for _, name in shown.get("subjectAltName", ())) if shown else ()
-
-
-def has_certificate(transport: Any) -> bool:
-    """Return whether a connection presented a certificate, or its port does not request one."""
-    connection = transport.get_extra_info("ssl_object")
-    if connection is None or connection.context.verify_mode == ssl.CERT_NONE:
-        return True
-    return connection.getpeercert(binary_form=True) is not None

@@ -15,7 +15,7 @@ from shardkv import aio
 from shardkv.redis.commands.table import COMMANDS, call
 from shardkv.redis.data import replies
 from shardkv.redis.data.replies import ErrorReply, encode
-from shardkv.redis.gateway import serving
+from shardkv.redis.listener import serving
 from shardkv.redis.server_commands import SERVED
 from tests.support.redis_keys import Keys, session
 from tests.support.redis_wire import is_error, wired

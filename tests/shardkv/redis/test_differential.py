@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 import pytest
 
 from shardkv import aio
-from shardkv.redis.gateway import serving
+from shardkv.redis.listener import serving
 from shardkv.redis.server_commands import SERVED
 from tests.support.redis_keys import use_tiny_segments
 from tests.support.redis_wire import Marked, Wire, is_error, real_server, wired

@@ -13,7 +13,8 @@ from redis.exceptions import ResponseError, WatchError
 from shardkv import aio
 from shardkv.errors import IncompatibleCluster
 from shardkv.redis import keyspace_commands, transaction
-from shardkv.redis.gateway import Gateway, serving
+from shardkv.redis.gateway import Gateway
+from shardkv.redis.listener import serving
 from shardkv.redis.server_commands import SERVED
 from tests.support.redis_wire import Marked, is_error, wired
 

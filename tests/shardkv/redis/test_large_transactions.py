@@ -7,7 +7,7 @@ import pytest
 
 from shardkv import aio
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX
-from shardkv.redis.gateway import serving
+from shardkv.redis.listener import serving
 from tests.support.redis_cluster import World, story
 from tests.support.redis_wire import wired
 

@@ -8,7 +8,8 @@ import pytest
 from shardkv import aio
 from shardkv.redis import connection, evaluation
 from shardkv.redis.data.replies import encode
-from shardkv.redis.gateway import Gateway, serving
+from shardkv.redis.gateway import Gateway
+from shardkv.redis.listener import serving
 from tests.support.redis_cluster import Client, World, played, story
 from tests.support.redis_wire import Marked, wired
 

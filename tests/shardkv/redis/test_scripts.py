@@ -15,7 +15,7 @@ from shardkv import aio
 from shardkv.redis import scripts
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply
-from shardkv.redis.gateway import serving
+from shardkv.redis.listener import serving
 from tests.support.ports import free_port
 from tests.support.processes import PROGRAM, Cluster, environment
 from tests.support.redis_keys import Keys, told

@@ -10,7 +10,7 @@ from shardkv.redis import parsing
 from shardkv.redis.commands.key_positions import all_keys
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import encode
-from shardkv.redis.gateway import serving
+from shardkv.redis.listener import serving
 from shardkv.redis.parsing import OversizedRequest, Parser
 from tests.support.redis_cluster import World, story
 from tests.support.redis_wire import Marked, is_error, wired

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from shardkv import aio
-from shardkv.redis.gateway import serving
+from shardkv.redis.listener import serving
 from tests.support.redis_cluster import World, story
 from tests.support.redis_wire import Wire, real_server, wired
 from tests.support.seeds import some

@@ -8,8 +8,8 @@ from shardkv.access.table import ANYBODY, OPEN, SecretKind, StoredSecret, User, 
 from shardkv.access.tokens import Credential, digest_of
 from shardkv.errors import Unavailable, WrongLogin
 from shardkv.node.auth.audit import AuditEvent
-from shardkv.node.auth.authenticator import REMEMBERED_SECONDS, AnonymousCallers, Authenticator
-from shardkv.protocol.access import CALLERS_MAX
+from shardkv.node.auth.authenticator import AnonymousCallers, Authenticator
+from shardkv.protocol.access import CALLERS_MAX, REMEMBERED_SECONDS
 
 WEB = User("web", secrets=(StoredSecret(SecretKind.TOKEN, digest_of(bytes(32))),))
 OPS = User("ops", operates=True, certificates=("ops.example",))

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from labrpc.sim.loop import run
+from shardkv.access.passwords import GUESS_SECONDS, GUESSES_MAX, WAITING_MAX
 from shardkv.access.table import OPEN, UserIndex
 from shardkv.access.tokens import Credential
 from shardkv.errors import InvalidArgument, NotLoggedIn, Overloaded, TooManyLogins, WrongLogin
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
-from shardkv.node.auth.passwords import GUESS_SECONDS, GUESSES_MAX, WAITING_MAX
 from tests.support.users import (
     OPS,
     PASSWORD,

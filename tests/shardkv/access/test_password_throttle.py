@@ -9,14 +9,14 @@ from random import Random
 import pytest
 
 from labrpc.sim.loop import run
+from shardkv.access import passwords
+from shardkv.access.passwords import GUESSES_MAX, WAITING_MAX, PasswordChecker
 from shardkv.access.table import UserIndex
 from shardkv.access.tokens import Credential
 from shardkv.client.clerk import Clerk
 from shardkv.errors import Overloaded, WrongLogin
-from shardkv.node.auth import passwords
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
-from shardkv.node.auth.passwords import GUESSES_MAX, WAITING_MAX, PasswordChecker
 from shardkv.protocol.access import Identity
 from shardkv.redis.accounts import Accounts, StoreSession
 from tests.support.fake_store import FakeStore

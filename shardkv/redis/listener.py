@@ -1,0 +1,105 @@
+"""Starts and stops a Redis gateway and its listening port."""
+
+import asyncio
+import errno
+import logging
+import secrets
+import ssl
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from random import Random
+from typing import Final
+
+from labrpc.errors import AddressInUse, CannotListen
+from labrpc.grpc.tls_port import TlsPort
+from raft.host.background import cancel_and_wait
+from shardkv.errors import Unavailable
+from shardkv.redis.accounts import Accounts, Store
+from shardkv.redis.connection import Connection
+from shardkv.redis.gateway import CONNECTIONS_MAX, Gateway, NoAuthStore
+from shardkv.redis.store_client import StoreClient
+
+log = logging.getLogger("shardkv.redis")
+BACKLOG: Final = 4096
+LOOK_SECONDS: Final = 0.5
+"""Interval for polling a cluster that has not been reached yet."""
+CLOSED_SECONDS: Final = 5.0
+"""Interval for checking whether the cluster has started to accept unauthenticated clients."""
+
+
+@asynccontextmanager
+async def serving(
+    store: Store | StoreClient,
+    host: str,
+    port: int,
+    tls: ssl.SSLContext | None = None,
+    *,
+    scripts: bool = True,
+) -> AsyncIterator[Gateway]:
+    """Serve Redis clients for the duration of the context.
+
+    Clients get `LOADING` errors until the cluster is reachable.
+
+    Args:
+        port: Without TLS, 0 picks a free port, which `Gateway.port` reports.
+        scripts: Whether clients may run Lua scripts.
+
+    Raises:
+        AddressInUse: Another process is listening on the address.
+        ShardKVError: The cluster is reachable but cannot be used.
+    """
+    store = store if isinstance(store, Store) else NoAuthStore(store)
+    gateway = Gateway(store, time.time, Random(secrets.randbits(256)), scripts=scripts)
+    server = await _listening(gateway, host, port, tls)
+    accounts = gateway.accounts
+    try:
+        await accounts.look()
+        if accounts.failure is not None:
+            if not isinstance(accounts.failure, Unavailable):
+                raise accounts.failure
+            log.warning(
+                "replying LOADING to clients until the cluster is reachable: %s", accounts.failure
+            )
+        gateway.tasks.add(asyncio.ensure_future(_keep_looking(accounts)))
+        yield gateway
+    finally:
+        server.close()
+        for connection in [*gateway.connections.values()]:
+            connection.abort()
+        await cancel_and_wait(*gateway.tasks)
+        await accounts.close()
+
+
+async def _listening(
+    gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | None
+) -> asyncio.AbstractServer | TlsPort:
+    try:
+        if tls is None:
+            loop = asyncio.get_running_loop()
+            server = await loop.create_server(
+                lambda: Connection(gateway), host, port, backlog=BACKLOG
+            )
+            gateway.port = server.sockets[0].getsockname()[1]
+            return server
+        secured = TlsPort(lambda: Connection(gateway), tls, handshakes_max=CONNECTIONS_MAX)
+        await secured.open(host, port, backlog=BACKLOG)
+        gateway.port = port
+        return secured
+    except OSError as error:
+        raise cannot_listen(f"{host}:{port}", error) from error
+
+
+def cannot_listen(address: str, error: OSError) -> CannotListen:
+    if error.errno == errno.EADDRINUSE:
+        return AddressInUse(address)
+    return CannotListen(address, str(error.strerror))
+
+
+async def _keep_looking(accounts: Accounts) -> None:
+    while True:
+        was_loading = accounts.failure is not None
+        await asyncio.sleep(LOOK_SECONDS if was_loading else CLOSED_SECONDS)
+        await accounts.look()
+        if was_loading and accounts.failure is None:
+            log.info("connected to the cluster")
