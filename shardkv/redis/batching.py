@@ -18,16 +18,15 @@ from functools import partial
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
-from shardkv.errors import InvalidArgument, NotAllowed, OutcomeUnknown, Unavailable
+from shardkv.errors import InvalidArgument, NotAllowed
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.blocking import keys_of
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.executor import CommandExecutor
-from shardkv.redis.outages import RunDeadline, wait_out_outage, waits_for_store
+from shardkv.redis.outages import Deadline, RunDeadline, waits_for_store
 from shardkv.redis.scripts import SCRIPTS
-from shardkv.redis.store_client import RetryPolicy
 
 ROUND_COMMANDS_MAX: Final = 512
 ROUND_SCRIPTS_MAX: Final = 64
@@ -35,8 +34,6 @@ ROUND_SCRIPTS_MAX: Final = 64
 ROUND_KEYS_MAX: Final = 256
 ROUND_BYTES_MAX: Final = 256 * KIB
 """Maximum total size of a round's arguments. The appended effects must fit into one value."""
-GRACE_SECONDS: Final = 0.25
-"""A request gives up this long after its timeout, unless its round has reported a better error."""
 
 
 class Request:
@@ -46,33 +43,27 @@ class Request:
         is_whole: Whether the commands must see a consistent snapshot.
         ticket: For a blocking command, its position in the waiting order. The lowest runs first.
         is_wanted: Called when the round starts. If it returns False, the commands are skipped.
-        waits: Whether the commands wait out an outage of the store (`outages.py`).
     """
 
     def __init__(
         self,
         calls: Sequence[Call],
+        deadline: Deadline,
         is_whole: bool = False,
         ticket: int | None = None,
         is_wanted: Callable[[], bool] = lambda: True,
-        *,
-        waits: bool = True,
     ) -> None:
         self.calls, self.is_whole, self.ticket, self.is_wanted = calls, is_whole, ticket, is_wanted
         self.names = names_of(calls)
         self.has_scripts = any(call.name in SCRIPTS for call in calls)
-        self.waits = waits
+        self.deadline = deadline
         self.size = sum([len(arg) for call in calls for arg in call.args])
         self.answers: asyncio.Future[list[Reply] | None]
         self.answers = asyncio.get_running_loop().create_future()
         self.held: list[bytes] = []  # The request's keys that map to its lane.
-        # The deadline of its round, once that has started.
-        self.retry_policy: RetryPolicy | None = None
-        # Called when a started request is abandoned.
-        self.on_abandoned: Callable[[], None] = lambda: None
 
     def end(self, outcome: list[Reply] | BaseException | None) -> None:
-        if self.answers.done():  # The client has disconnected.
+        if self.answers.done():  # The client has disconnected, or the request has expired.
             return
         if isinstance(outcome, asyncio.CancelledError):
             self.answers.cancel()
@@ -105,50 +96,24 @@ class CommandBatcher:
         Raises:
             Disconnect: The store did not become available in time.
         """
-        if watched is None and not waits_for_store(calls):
-            return await self._run(calls, watched, waits=False)
-        work = partial(self._run, calls, watched, waits=True)
-        return await wait_out_outage(work, self.runner.timeout)
+        waits = watched is not None or waits_for_store(calls)
+        deadline = Deadline(self.runner.timeout, waits=waits)
+        return await deadline.run(partial(self._run, calls, watched, deadline))
 
     async def _run(
-        self, calls: Sequence[Call], watched: Mapping[bytes, int] | None, *, waits: bool
+        self, calls: Sequence[Call], watched: Mapping[bytes, int] | None, deadline: Deadline
     ) -> list[Reply] | None:
-        request = Request(calls, is_whole=watched is not None, waits=waits)
+        request = Request(calls, deadline, is_whole=watched is not None)
         writes = request.has_scripts or any(call.command.flags == "write" for call in calls)
         limit = LARGE_TRANSACTION_OPERATIONS_MAX
         if len(request.names) > limit and (writes or request.is_whole):
             raise ErrorReply(f"ERR transaction too large: the limit is {limit} keys")
         # A changed watched key would fail the whole round.
         if watched or not request.names or (len(request.names) > 1 and not writes):
-            deadline = RunDeadline(self.runner.start_timeout(), waits=waits)
-            return await self.runner.run(calls, watched, retry_policy=deadline)
-        try:
-            return await (self.join(request) if waits else self._join_with_timeout(request))
-        finally:
-            request.on_abandoned()
-
-    async def _join_with_timeout(self, request: Request) -> list[Reply] | None:
-        """Queue a request, and end it with an error if it times out.
-
-        The timeout includes the wait for earlier rounds. Otherwise, the client could time out first
-        and retry a command that is still going to run.
-        """
-        loop = asyncio.get_running_loop()
-        timer: asyncio.TimerHandle
-
-        def on_timer(granted: float) -> None:
-            nonlocal timer
-            extension = 0.0 if request.retry_policy is None else request.retry_policy.extension
-            if extension - granted > GRACE_SECONDS:  # The round is large and making progress.
-                timer = loop.call_later(extension - granted, on_timer, extension)
-            else:
-                _time_out(request)
-
-        timer = loop.call_later(self.runner.timeout + GRACE_SECONDS, on_timer, 0.0)
-        try:
-            return await self.join(request)
-        finally:
-            timer.cancel()
+            retry_policy = RunDeadline(self.runner.start_timeout(), lambda: None)
+            retry_policy.serve([deadline])
+            return await self.runner.run(calls, watched, retry_policy=retry_policy)
+        return await self.join(request)
 
     def join(self, request: Request) -> "asyncio.Future[list[Reply] | None]":
         """Queue a request for the next round on its keys. The result is None if it is skipped."""
@@ -194,15 +159,12 @@ class CommandBatcher:
         """Run one round. After a conflict, the retry includes newly queued requests."""
         is_whole = any(each.is_whole for each in taken)
         some: list[Request] = []
-        retry_policy = RunDeadline(self.runner.start_timeout(), waits=False)
 
         def calls() -> list[Call]:
             if scope.when() is None:  # An abandoned round is about to be canceled.
                 _fill(taken, lane, is_whole)
             some[:] = _in_order([e for e in taken if e.is_wanted() and not e.answers.done()])
-            retry_policy.waits = any(each.waits for each in some)
-            for each in some:
-                each.retry_policy, each.on_abandoned = retry_policy, stop_if_abandoned
+            retry_policy.serve([each.deadline for each in some])
             return [call for each in some for call in each.calls]
 
         def is_current() -> bool:
@@ -213,7 +175,7 @@ class CommandBatcher:
             if is_running and scope.when() is None and all(each.answers.done() for each in some):
                 scope.reschedule(0)
 
-        is_running = True
+        is_running, retry_policy = True, RunDeadline(self.runner.start_timeout(), stop_if_abandoned)
         try:
             async with asyncio.timeout(None) as scope:
                 try:
@@ -245,13 +207,6 @@ class CommandBatcher:
     async def close(self) -> None:
         await cancel_and_wait(*self._tasks)
         await self.runner.close()
-
-
-def _time_out(request: Request) -> None:
-    if request.retry_policy is not None:
-        request.end(OutcomeUnknown("request timed out: the write may have been applied"))
-    else:
-        request.end(Unavailable("timed out behind other commands on this key: nothing was done"))
 
 
 def _fill(some: list[Request], lane: deque[Request], is_whole: bool) -> None:

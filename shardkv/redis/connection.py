@@ -52,7 +52,7 @@ from shardkv.redis.disconnects import GAVE_UP_SECONDS, LingeringClose
 from shardkv.redis.errors import NO_AUTH, error_reply_for, loading
 from shardkv.redis.gateway import Gateway
 from shardkv.redis.keyspace_commands import WHOLE, check_permissions
-from shardkv.redis.outages import Disconnect, is_outage, wait_out_outage, waits_for_store
+from shardkv.redis.outages import Deadline, Disconnect, is_outage, waits_for_store
 from shardkv.redis.parsing import MalformedRequest, OversizedRequest, Parser, single_get_or_set
 from shardkv.redis.pubsub import (
     SUBSCRIPTIONS,
@@ -903,7 +903,7 @@ class Connection(asyncio.Protocol):
         return True
 
     async def _wait_out_outage(self, work: Callable[[], Awaitable[T]]) -> T:
-        return await wait_out_outage(work, self.account.runner.runner.timeout)
+        return await Deadline(self.account.runner.runner.timeout).run(work)
 
     async def _execute_calls(self, calls: Sequence[Call]) -> Sequence[Reply]:
         """Run commands as one transaction. Return no replies if they must run separately."""

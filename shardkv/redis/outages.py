@@ -1,4 +1,4 @@
-"""What a Redis client sees while the store is unavailable.
+"""Request deadlines, and what a Redis client sees while the store is unavailable.
 
 Queue workers treat an error reply as a bug: Celery and RQ exit, and BullMQ abandons the job. They
 do expect what a failing Redis does, which is to stop replying and eventually to drop the
@@ -24,6 +24,8 @@ T = TypeVar("T")
 
 OUTAGE_SECONDS: Final = 60.0
 """How long a command waits for the store beyond the gateway's timeout."""
+GRACE_SECONDS: Final = 0.25
+"""How long any other command waits beyond the timeout, so that its run can report the cause."""
 RETRY_SECONDS: Final = 0.25
 STORE_CALL_SECONDS: Final = 3600.0
 """The timeout of a waiting command's store calls. The caller cancels them when it gives up."""
@@ -45,20 +47,24 @@ class Contended(Unavailable):
 
 
 class RunDeadline(RetryPolicy):
-    """The deadline of a run, which limits only conflicts if the run waits out outages.
+    """The time limit of a run, which limits only conflicts if one of its requests waits.
 
     Args:
         policy: A new policy with the gateway's timeout.
-
-    Attributes:
-        waits: Whether the run has a command that waits out outages.
+        on_abandoned: Called whenever one of the requests ends, to cancel a run that has none left.
     """
 
-    def __init__(self, policy: RetryPolicy, *, waits: bool) -> None:
+    def __init__(self, policy: RetryPolicy, on_abandoned: Callable[[], None]) -> None:
         super().__init__(policy._clock, policy._deadline, policy._rng)
-        self.waits = waits
+        self.on_abandoned, self.waits = on_abandoned, False
         self._attempt_began = self._clock()
         self._attempt_seconds_max = policy.left / ATTEMPTS_MIN
+
+    def serve(self, requests: Sequence["Deadline"]) -> None:
+        """Record the requests of the next attempt, before it sends anything to the store."""
+        self.waits = any(each.waits for each in requests)
+        for each in requests:
+            each.served_by = self
 
     @property
     def left(self) -> float:
@@ -88,29 +94,70 @@ def is_outage(error: Exception) -> bool:
     return is_temporary and not isinstance(error, Contended)
 
 
-async def wait_out_outage(work: Callable[[], Awaitable[T]], timeout: float | None) -> T:
-    """Return the result of `work`, retrying it while it fails because of an outage.
+class Deadline:
+    """Decides when one request gives up, and what its client is told.
 
-    Invariant: `work` runs again only after an error which proves that it had no effect.
+    **Invariant.** A request is retried, here or by a client that gets `TRYAGAIN`, only if it has
+    certainly had no effect. Either the store has said so, or the request expired before a run
+    served it. Expiry cancels the request, so no run serves it afterward.
+
+    The time includes the wait for earlier rounds. Otherwise, the client could time out first and
+    retry a command that is still going to run.
 
     Args:
-        timeout: The gateway's timeout, to which `OUTAGE_SECONDS` is added. None waits indefinitely.
-
-    Raises:
-        Disconnect: The time is up, or the outcome can no longer be determined.
+        timeout: The gateway's timeout. None waits indefinitely.
+        waits: Whether the request waits out an outage.
     """
-    why = "the store did not respond in time"
-    try:
-        async with asyncio.timeout(None if timeout is None else timeout + OUTAGE_SECONDS):
-            while True:
-                try:
-                    return await work()
-                except OutcomeUnknown as error:
-                    raise Disconnect(str(error)) from error
-                except ShardKVError as error:
-                    if not is_outage(error):
-                        raise
-                    why = str(error)
-                await asyncio.sleep(RETRY_SECONDS)
-    except TimeoutError:
-        raise Disconnect(why) from None
+
+    def __init__(self, timeout: float | None, *, waits: bool = True) -> None:
+        self._timeout, self.waits = timeout, waits
+        self.served_by: RunDeadline | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def run(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of `work`. If the request waits, retry it during an outage.
+
+        Raises:
+            Disconnect: A waiting request has expired, or its outcome is unknown.
+            Unavailable, OutcomeUnknown: Another request expired before, or after, a run served it.
+        """
+        why = "the store did not respond in time"
+        try:
+            async with asyncio.timeout(None) as scope:
+                if self._timeout is not None:
+                    extra = OUTAGE_SECONDS if self.waits else GRACE_SECONDS
+                    self._expire_in(self._timeout + extra, scope, 0.0)
+                while True:
+                    try:
+                        return await work()
+                    except ShardKVError as error:
+                        if self.waits and isinstance(error, OutcomeUnknown):
+                            raise Disconnect(str(error)) from error
+                        if not (self.waits and is_outage(error)):
+                            raise
+                        why = str(error)
+                    await asyncio.sleep(RETRY_SECONDS)
+        except TimeoutError:
+            raise self._expiry_error(why) from None
+        finally:
+            if self._timer is not None:
+                self._timer.cancel()
+            if self.served_by is not None:
+                self.served_by.on_abandoned()
+
+    def _expire_in(self, seconds: float, scope: asyncio.Timeout, granted: float) -> None:
+        def on_timer() -> None:
+            extension = 0.0 if self.waits or not self.served_by else self.served_by.extension
+            if extension - granted > GRACE_SECONDS:  # The run is large and making progress.
+                self._expire_in(extension - granted, scope, extension)
+            else:
+                scope.reschedule(0)
+
+        self._timer = asyncio.get_running_loop().call_later(seconds, on_timer)
+
+    def _expiry_error(self, why: str) -> Exception:
+        if self.waits:
+            return Disconnect(why)
+        if self.served_by is not None:
+            return OutcomeUnknown("request timed out: the write may have been applied")
+        return Unavailable("timed out behind other commands on this key: nothing was done")

@@ -39,7 +39,7 @@ from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import BlockingAttempt, store_key
 from shardkv.redis.data.stream import Stream
 from shardkv.redis.errors import error_reply_for
-from shardkv.redis.outages import Contended, Disconnect, wait_out_outage
+from shardkv.redis.outages import Contended, Deadline, Disconnect
 from shardkv.redis.store_client import StoreClient
 
 log = logging.getLogger("shardkv.redis")
@@ -206,10 +206,11 @@ class Waiters:
         self, call: Call, ticket: int | None = None, is_wanted: Callable[[], bool] = lambda: True
     ) -> Reply:
         """Run a command through any outage or conflict. See `Request` for the arguments."""
+        deadline = Deadline(None)
         while True:
             try:
-                answers = await wait_out_outage(
-                    lambda: self._rounds.join(Request([call], False, ticket, is_wanted)), None
+                answers = await deadline.run(
+                    lambda: self._rounds.join(Request([call], deadline, False, ticket, is_wanted))
                 )
             except Contended:
                 await asyncio.sleep(POLL_SECONDS)

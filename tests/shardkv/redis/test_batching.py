@@ -13,6 +13,7 @@ from shardkv.redis.batching import CommandBatcher, Request
 from shardkv.redis.commands.table import Call, call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.executor import CommandExecutor
+from shardkv.redis.outages import Deadline
 
 
 def asked(line: str) -> Call:
@@ -114,7 +115,7 @@ def test_a_request_does_not_join_a_round_that_was_just_abandoned(
         async with aio.open(tmp_path / "store", shards=1) as kv:
             rounds = CommandBatcher(CommandExecutor(kv, time.time))
             await ask(rounds, "RPUSH q a b")
-            latecomer = Request([asked("LPOP q")])
+            latecomer = Request([asked("LPOP q")], Deadline(None))
 
             async def conflict(*args: object, **more: object) -> None:
                 monkeypatch.undo()

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from shardkv.redis.batching import GRACE_SECONDS
+from shardkv.redis.outages import GRACE_SECONDS
 from tests.support.redis_cluster import World, played, story
 
 pytestmark = pytest.mark.slow
