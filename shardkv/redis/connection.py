@@ -587,23 +587,28 @@ class Connection(asyncio.Protocol):
         user = self.user
         if user is None or self._transaction.queue is not None or self._subscriber.topics:
             return False
-        value = words[2] if command == "set" else None
+        call, cache = Call(command, words[1:], self.db), user.runner.cache
         try:
             name = store_key(words[1], self.db)
             if name in self._keys_in_flight or user.runner.is_busy(name):
                 return False
-            begun = fast_path.begin_plain(user.kv, name, value, user.runner.cache)
+            if command == "get":
+                begun = fast_path.begin_get(user.kv, name, cache)
+            else:
+                begun = fast_path.begin(user.kv, call, self.gateway.clock, cache, user.counters)
         except (ErrorReply, ShardKVError):  # Nothing was sent. Normal dispatch reports the error.
             return False
-        if begun is None:
-            return False
-        self._keys_in_flight[name] = 1 if value is None else -1
-        call = Call(command, words[1:], self.db)
+        if begun is not None:
+            self._track(call, name, begun, 1 if command == "get" else -1)
+        return begun is not None
+
+    def _track(self, call: Call, name: bytes, begun: fast_path.PendingCall, busy: int) -> None:
+        """Reserve the reply of a fast-path command, and set its key's `_keys_in_flight` entry."""
+        self._keys_in_flight[name] = busy
         answer = self._reserve_reply()
         answer.work = begun.future
         done = partial(self._on_fast_path_done, answer, call, name, begun.answer)
         begun.future.add_done_callback(done)
-        return True
 
     def _dispatch_by_name(self, name: str, words: list[bytes]) -> bool:
         try:
@@ -742,12 +747,7 @@ class Connection(asyncio.Protocol):
             if busy and not (reads and busy > 0):
                 return False
             if begun := self._try_fast_path(call, names[0]):
-                self._keys_in_flight[names[0]] = busy + 1 if reads else -1
-                answer = self._reserve_reply()
-                answer.work = begun.future
-                begun.future.add_done_callback(
-                    partial(self._on_fast_path_done, answer, call, names[0], begun.answer)
-                )
+                self._track(call, names[0], begun, busy + 1 if reads else -1)
                 return True
         return self._start_batch(call)
 

@@ -85,18 +85,11 @@ def begin(
     return begun
 
 
-def begin_plain(
-    kv: StoreClient, name: bytes, value: bytes | None, cache: ValueCache
-) -> PendingCall | None:
-    """Start a `GET`, or a `SET` without options if `value` is given.
-
-    This is a cheaper special case of `begin`. It returns None if the caller must use `begin`.
-    """
+def begin_get(kv: StoreClient, name: bytes, cache: ValueCache) -> PendingCall | None:
+    """Start a `GET` more cheaply than `begin`, or return None if the caller must use `begin`."""
     if cache.look(name) is not None or name in cache.large:
         return None
-    if value is None:
-        return PendingCall(kv.start_get(name), _text)
-    return PendingCall(kv.start_put(name, checked_value(value)), _ok)
+    return PendingCall(kv.start_get(name), _text)
 
 
 def _text(row: RowWithTtl) -> Reply:

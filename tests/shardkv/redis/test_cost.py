@@ -17,7 +17,7 @@ from tests.support.redis_cluster import Client, World, played
 CONNECTIONS = 32
 COMMANDS = {"GET {k}%d": "v", "SET {k}%d v": "OK"}
 """Commands and their replies. The hash tag puts all keys into one group."""
-CALLS_MAX = 26
+CALLS_MAX = {"GET": 26, "SET": 30}
 """Python calls in `shardkv/redis` for one command."""
 
 
@@ -106,7 +106,7 @@ def test_a_command_needs_few_calls_and_no_task_or_timer(command: str) -> None:
 
     played(tell, gateways=1)
 
-    assert CONNECTIONS <= len(calls) <= CALLS_MAX * CONNECTIONS, sorted(set(calls))
+    assert CONNECTIONS <= len(calls) <= CALLS_MAX[command[:3]] * CONNECTIONS, sorted(set(calls))
     assert not scheduled
 
 
