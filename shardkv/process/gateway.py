@@ -199,7 +199,11 @@ class _GatewayCollector(Collector):
                 accounts.failure is None,
             ),
             ("connections", "Number of connected clients.", len(gateway.connections)),
-            ("blocked_clients", "Number of clients blocked waiting for a key.", gateway.blocked),
+            (
+                "blocked_clients",
+                "Number of clients blocked waiting for a key.",
+                gateway.accounts.blocked,
+            ),
             ("accounts", "Number of open cluster clients, one per credential.", len(accounts)),
             ("request_bytes", "Total size in bytes of the requests in flight.", gateway.held_bytes),
         ):

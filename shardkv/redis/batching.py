@@ -62,12 +62,10 @@ class Request:
         self.answers = asyncio.get_running_loop().create_future()
         self.held: list[bytes] = []  # The request's keys that map to its lane.
 
-    def end(self, outcome: list[Reply] | BaseException | None) -> None:
+    def end(self, outcome: list[Reply] | Exception | None) -> None:
         if self.answers.done():  # The client has disconnected, or the request has expired.
             return
-        if isinstance(outcome, asyncio.CancelledError):
-            self.answers.cancel()
-        elif isinstance(outcome, BaseException):
+        if isinstance(outcome, Exception):
             self.answers.set_exception(outcome)
         else:
             self.answers.set_result(outcome)

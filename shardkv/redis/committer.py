@@ -73,40 +73,28 @@ class Committer:
             other transactions are queued for these keys and must go first, or if `is_current`
             returned False.
         """
-        try:
-            return await self._commit(checks, writes, retry_policy, is_current, writers)
-        except (NotAllowed, InvalidArgument, DiskFull):
-            for home in staged_homes(writes):
-                self._start_background_task(segment_gc.sweep(self._kv, home))
-            raise
-
-    async def _commit(
-        self,
-        checks: Sequence[Version],
-        writes: Sequence[Written],
-        retry_policy: RetryPolicy,
-        is_current: Callable[[], bool],
-        writers: WriterBlock,
-    ) -> tuple[Sequence[int] | None, bytes]:
-        kv = self._kv
+        kv, name = self._kv, b""
         if not retry_policy.turn and kv.turns.is_wanted(contended_keys(checks, writes)):
             return None, b""
-        staged = await stage(kv, writes, retry_policy)
-        checks = [*checks, *staged.checks]
-        stamped = [self._stamped(write) for write in staged.writes]
-        name = b""
-        await writers.release()
-        if is_current():
-            try:
+        try:
+            staged = await stage(kv, writes, retry_policy)  # Its writes are unconditional.
+            checks = [*checks, *staged.checks]
+            stamped = [self._stamped(write) for write in staged.writes]
+            await writers.release()
+            if is_current():
                 done = await kv.txn(checks, stamped, timeout=retry_policy.left)
-            except CheckFailed as lost:
-                name = _name(checks[lost.check].key)
-            except VersionMismatch as lost:
-                name = _name(stamped[lost.operation or 0].key)
-            else:
                 await self._await_messages(checks, stamped)
                 committed = iter(done.versions)
                 return [staged.versions.get(_name(w.key)) or next(committed) for w in writes], b""
+        except CheckFailed as lost:
+            name = _name(checks[lost.check].key)
+        except VersionMismatch as lost:
+            name = _name(stamped[lost.operation or 0].key)
+        except (NotAllowed, InvalidArgument, DiskFull):
+            for home in staged_homes(writes):
+                self._start_background_task(segment_gc.sweep(kv, home))
+            raise
+        if name:
             self._pace.lost(name)
         if staged.versions:
             self._start_background_task(segment_gc.delete(kv, list(staged.versions)))

@@ -15,7 +15,7 @@ disconnect while it is blocked.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeVar, cast
@@ -103,6 +103,7 @@ LARGE_READS: Final = frozenset({"lrange", "sort_ro"})
 NAME_BYTES_MAX: Final = 64
 """A user name is truncated to this length, which is 1 more than the longest valid name."""
 PLAIN: Final = {(b"GET", 2): "get", (b"get", 2): "get", (b"SET", 3): "set", (b"set", 3): "set"}
+ENDS_MULTI: Final = frozenset({"exec", "discard", "reset", "quit"})
 FROM_BROWSERS: Final = frozenset({"post", "host:"})
 """A web page can make a browser send these words, followed by commands (cross-protocol attack)."""
 SLOW_PATH_ERRORS: Final = (fast_path.NeedsSlowPath, VersionMismatch, NotANumber, IsAFile)
@@ -339,9 +340,7 @@ class Connection(asyncio.Protocol):
 
     def _parse_buffered(self) -> None:
         """Parse the next part of the read-ahead buffer. The request queue must be empty."""
-        self._add_buffered_bytes(
-            self._parser.held_bytes + len(self._unparsed) - self._buffered_bytes
-        )
+        self._count_only_unparsed()
         data = bytes(self._unparsed[:PARSED_BYTES_MAX])
         del self._unparsed[:PARSED_BYTES_MAX]
         self._parse(data)
@@ -410,6 +409,11 @@ class Connection(asyncio.Protocol):
     def _add_buffered_bytes(self, count: int) -> None:
         self._buffered_bytes += count
         self.gateway.held_bytes += count
+
+    def _count_only_unparsed(self) -> None:
+        """Count only the input that is not yet a complete request."""
+        unparsed = self._parser.held_bytes + len(self._unparsed)
+        self._add_buffered_bytes(unparsed - self._buffered_bytes)
 
     # Authentication
 
@@ -558,11 +562,8 @@ class Connection(asyncio.Protocol):
                 break
             if waiting and waiting[0] is words:
                 waiting.popleft()
-        # Count only the input that is not yet a complete request.
         if not waiting and self._buffered_bytes:
-            self._add_buffered_bytes(
-                self._parser.held_bytes + len(self._unparsed) - self._buffered_bytes
-            )
+            self._count_only_unparsed()
         if self._is_eof and not (waiting or self._is_backlogged):
             self._is_closing = True
         self._flush()
@@ -616,12 +617,7 @@ class Connection(asyncio.Protocol):
                 self.check_authenticated(name)
             if self._subscriber.topics and self.protocol == 2 and name:
                 check_subscribed(name)
-            if self._transaction.queue is not None and name not in (
-                "exec",
-                "discard",
-                "reset",
-                "quit",
-            ):
+            if self._transaction.queue is not None and name not in ENDS_MULTI:
                 self._transaction.reserve(words)
             if name in COMMANDS:
                 return self._start_key_command(name, words)
@@ -659,7 +655,7 @@ class Connection(asyncio.Protocol):
             check_permissions(name, self.db, self.account.who)
             # A resent flush would also delete the keys that were written in the meantime.
             run = work if is_flush else partial(self._wait_out_outage, work)
-            return self._start_task(lambda: _single_reply(run()), 1)
+            return self._start_task(run)
         if is_flush:
             raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
         self._transaction.queue.append(KeyspaceQuery(work))
@@ -673,12 +669,12 @@ class Connection(asyncio.Protocol):
         if self._transaction.queue is not None:
             raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
 
-        async def work() -> Sequence[Reply]:
+        async def work() -> Reply:
             reply = await act(self, words[1:])
             self._replies[-1].protocol = self._replies[-1].protocol and self.protocol
-            return [reply]
+            return reply
 
-        return self._start_task(work, 1)
+        return self._start_task(work)
 
     def _start_subscription(self, name: str, words: Sequence[bytes]) -> bool:
         check_arity(name, SUBSCRIPTIONS[name], len(words))
@@ -686,12 +682,12 @@ class Connection(asyncio.Protocol):
             raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
         if name == "pubsub":
             work = partial(self.account.subscribers.pubsub, words[1:])
-            return self._start_task(lambda: _single_reply(self._wait_out_outage(work)), 1)
-        return self._start_task(lambda: self._change_subscriptions(words), 1)
+            return self._start_task(lambda: self._wait_out_outage(work))
+        return self._start_task(lambda: self._change_subscriptions(words))
 
-    async def _change_subscriptions(self, words: Sequence[bytes]) -> Sequence[Reply]:
+    async def _change_subscriptions(self, words: Sequence[bytes]) -> Reply:
         try:
-            return [await self._subscriber.answer(self.account.channels, words, self._requests)]
+            return await self._subscriber.answer(self.account.channels, words, self._requests)
         except ShardKVError as error:
             if is_outage(error):  # It may have dropped the other subscriptions, so do not retry.
                 raise Disconnect(str(error)) from error
@@ -707,7 +703,7 @@ class Connection(asyncio.Protocol):
         queue = self._transaction.queue
         counts = name == "info" and b"keyspace" in map(bytes.lower, words)
         if counts and queue is None and self.user is not None:
-            return self._start_task(lambda: self._info_with_keyspace(act(self, words[1:])), 1)
+            return self._start_task(lambda: self._info_with_keyspace(act(self, words[1:])))
         if queue is None or name in ("reset", "quit"):
             self._reply(act(self, words[1:]))
         # SELECT takes effect now, for the commands that are queued after it.
@@ -720,7 +716,7 @@ class Connection(asyncio.Protocol):
             self._reply(QUEUED)
         return True
 
-    async def _info_with_keyspace(self, info: bytes) -> Sequence[Reply]:
+    async def _info_with_keyspace(self, info: bytes) -> Reply:
         """Append the Keyspace section to an INFO reply.
 
         This lists all keys, so it is done only if the client requests that section by name. Many
@@ -728,7 +724,7 @@ class Connection(asyncio.Protocol):
         """
         with suppress(NotAllowed):  # Do not reveal keys that this user may not read.
             info += await self._wait_out_outage(self.account.listing.keyspace)
-        return [info]
+        return info
 
     def _start_key_command(self, name: str, words: Sequence[bytes]) -> bool:
         check_arity(name, COMMANDS[name].arity, len(words))
@@ -756,7 +752,7 @@ class Connection(asyncio.Protocol):
             self.close_after_replies()
             return True
         waiters = self.account.waiters
-        self._is_blocked = self._start_task(lambda: _single_reply(waiters.answer(self.id, call)), 1)
+        self._is_blocked = self._start_task(lambda: waiters.answer(self.id, call))
         if self._is_blocked:
             self._replies[-1].began = 0.0
         return self._is_blocked
@@ -867,19 +863,17 @@ class Connection(asyncio.Protocol):
         self._task = None
         self._process_requests()
 
-    def _start_task(
-        self, work: Callable[[], Coroutine[Any, Any, Sequence[Reply]]], count: int
-    ) -> bool:
+    def _start_task(self, work: Callable[[], Awaitable[Reply]]) -> bool:
         if self._keys_in_flight:
             return False
-        answers = [self._reserve_reply() for _ in range(count)]
-        self._task = asyncio.ensure_future(self._run_task(work, answers))
+        self._task = asyncio.ensure_future(self._run_task(work, self._reserve_reply()))
         return True
 
-    async def _run_task(
-        self, work: Callable[[], Awaitable[Sequence[Reply]]], answers: Sequence[ReplySlot]
-    ) -> None:
-        await self._run_and_set_replies(work, answers)
+    async def _run_task(self, work: Callable[[], Awaitable[Reply]], answer: ReplySlot) -> None:
+        async def replies() -> Sequence[Reply]:
+            return [await work()]
+
+        await self._run_and_set_replies(replies, [answer])
         if self._is_blocked or self._last_command == "exec":
             self._subscriber.barrier()
         self._task, self._is_blocked = None, False
@@ -931,11 +925,8 @@ class Connection(asyncio.Protocol):
             (count,) = await self._execute_calls([call._replace(args=call.args[at : at + step])])
             # After a partial delete, the error code must not imply that nothing was applied.
             if isinstance(count, ErrorReply):
-                return (
-                    ErrorReply(f"ERR failed after deleting {total} keys: {count}")
-                    if total
-                    else count
-                )
+                partial_failure = ErrorReply(f"ERR failed after deleting {total} keys: {count}")
+                return partial_failure if total else count
             total += count
         return total
 
@@ -952,7 +943,7 @@ class Connection(asyncio.Protocol):
                 raise ErrorReply("ERR WATCH inside MULTI is not allowed")
             names = [store_key(key, self.db) for key in args]
             transaction.check_watch_limit(names)
-            return self._start_task(lambda: self._watch(names), 1)
+            return self._start_task(lambda: self._watch(names))
         elif name == "unwatch":
             if self._keys_in_flight:
                 return False
@@ -977,10 +968,10 @@ class Connection(asyncio.Protocol):
                 self.db = transaction.original_db
                 # Wire format: Redis clients match the first word.
                 raise ErrorReply("EXECABORT Transaction discarded because of previous errors.")
-            return self._start_task(lambda: self._execute_transaction(queued, watched), 1)
+            return self._start_task(lambda: self._execute_transaction(queued, watched))
         return True
 
-    async def _watch(self, names: Sequence[bytes]) -> Sequence[Reply]:
+    async def _watch(self, names: Sequence[bytes]) -> Reply:
         new = [name for name in names if name not in self._transaction.watched]
         try:
             versions = await self._wait_out_outage(partial(self._read_versions, new))
@@ -990,7 +981,7 @@ class Connection(asyncio.Protocol):
                 self._transaction.fail_watch()
             raise
         self._transaction.watch(versions)
-        return [OK]
+        return OK
 
     async def _read_versions(self, names: Sequence[bytes]) -> dict[bytes, int]:
         ttl_results, failure = await for_each_key(self.account.kv.get_ttl, names)
@@ -1000,17 +991,17 @@ class Connection(asyncio.Protocol):
 
     async def _execute_transaction(
         self, queued: Sequence[QueuedCommand], watched: dict[bytes, int]
-    ) -> Sequence[Reply]:
+    ) -> Reply:
         # A queued SELECT takes effect only if the transaction commits.
         db, self.db = self.db, self._transaction.original_db
         if FAILED_WATCH in watched:
-            return [NULL_ARRAY]
+            return NULL_ARRAY
         queries = [each for each in queued if isinstance(each, KeyspaceQuery)]
         listed = iter(await self._wait_out_outage(partial(_run_keyspace_queries, queries)))
         calls = [each for each in queued if isinstance(each, Call)]
         replies = await self.account.runner.run(calls, watched)
         if replies is None:
-            return [NULL_ARRAY]
+            return NULL_ARRAY
         self.db = db
         made, answers = iter(replies), []
         for each in queued:
@@ -1018,7 +1009,7 @@ class Connection(asyncio.Protocol):
                 answers.append(next(made if isinstance(each, Call) else listed))
             else:
                 answers.append(_run_local_command(each))
-        return [answers]
+        return answers
 
     # Replies
 
@@ -1093,10 +1084,6 @@ def error_reply(error: Exception) -> ErrorReply:
         return error_reply_for(error)
     log.error("unexpected error while running a command", exc_info=error)
     return ErrorReply("ERR internal error")
-
-
-async def _single_reply(work: Awaitable[Reply]) -> Sequence[Reply]:
-    return [await work]
 
 
 async def _run_keyspace_queries(questions: Sequence[KeyspaceQuery]) -> list[Reply]:

@@ -74,12 +74,10 @@ def begin(
             kv.start_get(name),
             lambda row: _reply_from_read(call, name, row.value, row, clock, cache),
         )
-    if call.name == "set" and len(call.args) == 2:
-        begun: PendingCall | None = PendingCall(
-            kv.start_put(name, checked_value(call.args[1])), _ok
-        )
-    else:
+    if call.name != "set" or len(call.args) != 2:
         begun = _begin_write(kv, call, name, clock, counters)
+    else:
+        begun = PendingCall(kv.start_put(name, checked_value(call.args[1])), _ok)
     if begun is not None:
         cache.take(name)  # The write makes the entry stale.
     return begun

@@ -68,11 +68,6 @@ class Gateway:
         return self.clock() - self._begun
 
     @property
-    def blocked(self) -> int:
-        """The number of clients that are blocked on a key."""
-        return self.accounts.blocked
-
-    @property
     def is_overfull(self) -> bool:
         return self.held_bytes > HELD_BYTES_MAX
 

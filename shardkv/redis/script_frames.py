@@ -20,7 +20,7 @@ HEAD: Final = struct.Struct(">I")
 """The length prefix of each message."""
 ROW_REQUEST: Final = b"\xc1"
 """First byte of a row request. No MessagePack value, and thus no result, starts with it."""
-_WRITES: Final = {Put: 0, Append: 1, Delete: 2}
+_WRITES: Final[tuple[Any, ...]] = (Put, Append, Delete)
 _KEEP: Final = "keep"
 
 
@@ -79,7 +79,7 @@ def _read_rows(rows: Mapping[bytes, Any]) -> dict[bytes, ReadRow]:
 
 def encode_result(ran: RunResult) -> bytes:
     answers = [(encode(answer, 2), encode(answer, 3)) for answer in ran.answers]
-    writes = [(_WRITES[type(write)], *map(_plain, write)) for write in ran.writes]
+    writes = [(_WRITES.index(type(write)), *map(_plain, write)) for write in ran.writes]
     return msgpack.packb((answers, ran.missing, ran.is_whole, [*map(tuple, ran.checks)], writes))
 
 
@@ -98,14 +98,13 @@ def decode_result(data: bytes) -> RunResult:
     if isinstance(found, bytes):
         raise ErrorReply(found.decode("utf-8", "surrogateescape"))
     answers, missing, is_whole, checks, writes = found
-    kinds: tuple[Any, ...] = (Put, Append, Delete)
     return RunResult(
         [Encoded(*answer) for answer in answers],
         tuple(missing),
         is_whole,
         [Version(*check) for check in checks],
         [
-            kinds[kind](*[KEEP if field == _KEEP else field for field in fields])
+            _WRITES[kind](*[KEEP if field == _KEEP else field for field in fields])
             for kind, *fields in writes
         ],
     )

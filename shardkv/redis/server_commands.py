@@ -241,7 +241,7 @@ def info(here: Caller, args: Args) -> Reply:
         },
         "Clients": {
             "connected_clients": len(gateway.connections),
-            "blocked_clients": gateway.blocked,
+            "blocked_clients": gateway.accounts.blocked,
         },
         "Memory": {
             **memory_fields(),
@@ -364,23 +364,13 @@ def command(here: Caller, args: Args) -> Reply:
 
 
 def _described(name: str) -> Reply:
-    if name in COMMANDS:
-        _, arity, flags, first, last, step, _ = COMMANDS[name]
-        return [
-            name.encode(),
-            arity,
-            [SimpleString(flags.encode())],
-            first,
-            last,
-            step,
-            [],
-            [],
-            [],
-            [],
-        ]
     if name not in SERVED:
         return None
-    return [name.encode(), SERVED[name], [SimpleString(b"fast")], 0, 0, 0, [], [], [], []]
+    flags, first, last, step = "fast", 0, 0, 0
+    if name in COMMANDS:
+        _, _, flags, first, last, step, _ = COMMANDS[name]
+    positions_and_details: list[Reply] = [first, last, step, [], [], [], []]
+    return [name.encode(), SERVED[name], [SimpleString(flags.encode())], *positions_and_details]
 
 
 def _keys(words: Args) -> Reply:

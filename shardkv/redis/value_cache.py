@@ -80,8 +80,7 @@ class ValueCache:
         size = _estimate_memory(row.data or b"", row.value)
         self._known[name] = CacheEntry(row._replace(ttl_ms=None), size)
         self._bytes += size
-        while self._bytes > self._bytes_max:
-            self.take(next(iter(self._known)))
+        self.resize(self._bytes_max)
 
     def keep_all(self, rows: Mapping[bytes, ReadRow]) -> None:
         """Cache all rows that have an unmodified decoded value."""

@@ -5,7 +5,9 @@ from random import Random
 from typing import Final, TypeVar
 
 from shardkv.limits import INTEGER_MAX, MIB
-from shardkv.redis.commands.strings import SYNTAX, Args, integer
+from shardkv.redis.commands.strings import SYNTAX as SYNTAX
+from shardkv.redis.commands.strings import Args as Args
+from shardkv.redis.commands.strings import integer as integer
 from shardkv.redis.data.matching import matcher
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import ErrorReply
@@ -24,19 +26,6 @@ STEPS_MAX: Final = 2_000_000
 
 This takes about 1 second, during which the gateway does nothing else.
 """
-
-__all__ = [
-    "SYNTAX",
-    "Args",
-    "check_steps",
-    "cursor_of",
-    "integer",
-    "number",
-    "number_of_keys",
-    "random_members",
-    "scan_members",
-    "span",
-]
 
 
 def number(text: bytes, error: str = NOT_A_FLOAT) -> float:

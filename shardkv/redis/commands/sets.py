@@ -172,15 +172,19 @@ def _store(rows: Rows, key: bytes, found: Sequence[bytes]) -> int:
     return len(found)
 
 
+def cardinality_limit(words: Args) -> int:
+    """Parse the optional `LIMIT` of `SINTERCARD` and `ZINTERCARD`. 0 means no limit."""
+    if words and (len(words) != 2 or words[0].upper() != b"LIMIT"):
+        raise ErrorReply(SYNTAX)
+    limit = integer(words[1], "ERR LIMIT can't be negative") if words else 0
+    if limit < 0:
+        raise ErrorReply("ERR LIMIT can't be negative")
+    return limit
+
+
 def sintercard(rows: Rows, args: Args) -> Reply:
     keys, words = number_of_keys(args)
-    limit = 0
-    if words:
-        if len(words) != 2 or words[0].upper() != b"LIMIT":
-            raise ErrorReply(SYNTAX)
-        limit = integer(words[1], "ERR LIMIT can't be negative")
-        if limit < 0:
-            raise ErrorReply("ERR LIMIT can't be negative")
+    limit = cardinality_limit(words)
     count = len(intersection(rows, keys))
     return min(count, limit) if limit else count
 

@@ -19,7 +19,7 @@ from shardkv.redis.commands.arguments import (
     span,
 )
 from shardkv.redis.commands.lists import POSITIVE, parse_mpop_args
-from shardkv.redis.commands.sets import without
+from shardkv.redis.commands.sets import cardinality_limit, without
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Pairs, Reply
 from shardkv.redis.data.replies import number as shown
@@ -578,13 +578,7 @@ def zintercard(rows: Rows, args: Args) -> Reply:
     if integer(args[0]) > len(args) - 1:
         raise ErrorReply(SYNTAX)
     keys, words = number_of_keys(args)
-    limit = 0
-    if words:
-        if len(words) != 2 or words[0].upper() != b"LIMIT":
-            raise ErrorReply(SYNTAX)
-        limit = integer(words[1], "ERR LIMIT can't be negative")
-        if limit < 0:
-            raise ErrorReply("ERR LIMIT can't be negative")
+    limit = cardinality_limit(words)
     _check_all(rows, keys, "zintercard")
     count = len(_intersection(rows, CombineOptions(keys, [1.0] * len(keys), max, False)))
     return min(count, limit) if limit else count

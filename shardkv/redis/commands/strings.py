@@ -8,6 +8,7 @@ from shardkv.limits import INTEGER_MAX, TTL_SECONDS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data.replies import OK, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
+from shardkv.redis.data.values import RESERVED_PREFIX
 from shardkv.types import KEEP, Keep
 
 SYNTAX: Final = "ERR syntax error"
@@ -48,10 +49,7 @@ def checked_value(value: bytes) -> bytes:
     """Return the value, after checking its size and that it lacks the reserved prefix."""
     check_size(len(value))
     if value.startswith(MARK):
-        raise ErrorReply(
-            "ERR string value must not start with \\xc1redis1, a prefix reserved for other "
-            "data types"
-        )
+        raise ErrorReply(RESERVED_PREFIX)
     return value
 
 

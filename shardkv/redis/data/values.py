@@ -49,6 +49,9 @@ INLINE_BYTES_MAX: Final = 32 * KIB
 """A value whose compacted effects are larger than this is segmented."""
 HEAD_BYTES_MAX: Final = 896 * KIB
 """Only a stream with very many consumers has a head of more than a few kilobytes."""
+RESERVED_PREFIX: Final = (
+    "ERR string value must not start with \\xc1redis1, a prefix reserved for other data types"
+)
 KINDS: Final = (Hash, Set, SortedSet, List, Stream)
 _KIND_OF_VERB: Final[Mapping[str, type[Value]]] = {v: kind for kind in KINDS for v in kind.verbs}
 _KIND_OF_NAME: Final[Mapping[bytes, type[Value]]] = {kind.kind: kind for kind in KINDS}
@@ -184,10 +187,7 @@ def string_write(
     if text == before:  # Only the TTL or the version changes.
         return Append(name, b"", version, ttl)
     if text.startswith(MARK):
-        raise ErrorReply(
-            "ERR string value must not start with \\xc1redis1, a prefix reserved for other "
-            "data types"
-        )
+        raise ErrorReply(RESERVED_PREFIX)
     return Put(name, text, version, ttl)
 
 

@@ -42,10 +42,10 @@ async def test_each_command_waits_until_another_gateway_brings_something(world: 
         ("XREAD BLOCK 0 STREAMS s $", "XADD s 2 f w", [["s", [["2-0", ["f", "w"]]]]]),
     ]:
         client = await waiting(world, command)
-        assert world.gateways[0].blocked == 1
+        assert world.gateways[0].accounts.blocked == 1
         await other.ask(brings)
         assert await client.next(0.1) == answer, command
-    assert world.gateways[0].blocked == 0
+    assert world.gateways[0].accounts.blocked == 0
 
 
 @story
