@@ -28,7 +28,7 @@ from labrpc.limits import CLIENT
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Clerk
-from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
+from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.txn.optimistic import Transaction as Transaction
 from shardkv.errors import InvalidArgument
 from shardkv.util.closing import run_shielded
@@ -178,10 +178,7 @@ def awake_or_asleep() -> float:
 
 def _usual(timeout: object) -> float:
     """Validate a client's default timeout and cap it at `TIMEOUT_SECONDS_MAX`."""
-    seconds = seconds_of(timeout)
-    if not seconds > 0:
-        raise invalid_timeout_error(seconds)
-    return min(seconds, TIMEOUT_SECONDS_MAX)
+    return min(positive_seconds(timeout), TIMEOUT_SECONDS_MAX)
 
 
 def _several(endpoints: object) -> list[str]:

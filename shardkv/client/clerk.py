@@ -28,11 +28,11 @@ from shardkv.client.engine.arguments import (
     file_head_error,
     idempotency_digest,
     idempotency_key_of,
-    invalid_timeout_error,
     key_of,
     mapping,
     new_ttl_ms,
     octets,
+    positive_seconds,
     ttl_ms,
     version,
     write,
@@ -1716,9 +1716,7 @@ class Clerk:
 
     def retry_policy(self, timeout: float | None) -> RetryPolicy:
         """Return the retry policy for an operation with this timeout. Thread-safe."""
-        seconds = self._operations.seconds(timeout)
-        if not seconds > 0:
-            raise invalid_timeout_error(seconds)
+        seconds = positive_seconds(self._operations.seconds(timeout))
         return RetryPolicy(self._loop.time, self._loop.time() + seconds, self.rng)
 
     # Thread-safe methods for blocking calls (`calling_thread.py`)

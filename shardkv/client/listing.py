@@ -32,10 +32,9 @@ from labrpc.errors import Refused, RpcError, with_address
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
-from shardkv.access.rules import from_rpc_refusal as denial_of
-from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
+from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.engine.attempt_timeout import AttemptTimeout
-from shardkv.client.engine.group_calls import Network, Route
+from shardkv.client.engine.group_calls import Network, Route, raise_if_final
 from shardkv.client.engine.read_session import ReadSession, seal, unseal
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.selection import Selection
@@ -162,10 +161,7 @@ class PageFetcher:
             if view is None:
                 await self._pause(until)
                 continue
-            self._route.adopt(view)
-            groups: dict[GroupId, list[ShardId]] = {}
-            for shard in missing:
-                groups.setdefault(self._route.redirects.group(view.config, shard), []).append(shard)
+            groups = self._route.by_group(view, missing)
             requests = []
             for gid, shards in groups.items():
                 starts = {shard: missing[shard] for shard in shards[:FRAME_OPERATIONS_MAX]}
@@ -239,11 +235,8 @@ class PageFetcher:
             )
             reply = self._decode(method, body, len(cursors))
         except (RpcError, BadFrame) as error:
-            if isinstance(error, Refused) and error.code == "INVALID_ARGUMENT":
-                raise InvalidArgument(error.message) from None
+            raise_if_final(error)
             if isinstance(error, Refused):
-                if denied := denial_of(error):
-                    raise denied from None
                 self._silent.pop(gid, None)
                 if error.code == "UNIMPLEMENTED" and method != LIST:
                     return self._unsupported(gid, to, members)
@@ -538,9 +531,7 @@ class Lists:
         timeout: float | None,
     ) -> ListOptions:
         """Validate the read options of a listing or count."""
-        seconds = self._timeout if timeout is None else seconds_of(timeout)
-        if not seconds > 0:
-            raise invalid_timeout_error(seconds)
+        seconds = positive_seconds(self._timeout if timeout is None else timeout)
         return ListOptions(selection.scope, values, reading(consistency, max_age), session, seconds)
 
     async def shards_of(self, pages: PageFetcher, prefix: bytes) -> list[ShardId]:

@@ -18,9 +18,8 @@ from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
-from shardkv.access.rules import from_rpc_refusal
-from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
-from shardkv.client.engine.group_calls import Network, Route
+from shardkv.client.engine.arguments import positive_seconds
+from shardkv.client.engine.group_calls import Network, Route, raise_if_final
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.usage_reports import (
     HotKey,
@@ -32,7 +31,7 @@ from shardkv.client.usage_reports import (
     UsageReport,
 )
 from shardkv.diagnosis.ask_nodes import answer_of
-from shardkv.errors import InvalidArgument, Unavailable
+from shardkv.errors import Unavailable
 from shardkv.protocol.admin import BadAdmin
 from shardkv.protocol.usage import (
     HOT,
@@ -68,7 +67,7 @@ class SizeScan:
 
     def __init__(self, network: Network, options: ScanOptions, timeout: float) -> None:
         check_options(options)
-        self._network, self._options, self._timeout = network, options, _seconds(timeout)
+        self._network, self._options, self._timeout = network, options, positive_seconds(timeout)
         self._route = Route(network, asks_leaders=False)
         self._older: set[Address] = set()
         self._cursors: dict[ShardId, bytes] = {}  # of the unfinished shards
@@ -118,10 +117,7 @@ class SizeScan:
 
     async def _round(self, view: View) -> list[RetryAction]:
         """Run one step in every group that has unfinished shards."""
-        self._route.adopt(view)
-        groups: dict[GroupId, list[ShardId]] = {}
-        for shard in self._cursors:
-            groups.setdefault(self._route.redirects.group(view.config, shard), []).append(shard)
+        groups = self._route.by_group(view, self._cursors)
         steps = [self._step(view, gid, shards[:STEP_SHARDS_MAX]) for gid, shards in groups.items()]
         actions: list[RetryAction] = []
         for result in await asyncio.gather(*steps, return_exceptions=True):
@@ -195,7 +191,7 @@ class SizeScan:
 async def fetch_hot(network: Network, prefix: bytes, limit: int, timeout: float) -> HotReport:
     """Sum the traffic of all nodes. See `Clerk.hot`."""
     check_selection(prefix, limit)
-    seconds = _seconds(timeout)
+    seconds = positive_seconds(timeout)
     view = await _view(network, seconds, refresh=True)
     # A key's traffic can be split among nodes, so each reports more keys than the caller wants.
     request = HotRequest(prefix, limit and LIMIT_MAX)
@@ -243,13 +239,6 @@ def _hot_keys(lists: Iterable[Iterable[tuple[bytes, int]]], limit: int) -> tuple
     return tuple([HotKey(key, rate / RATE_SCALE) for key, rate in rates.most_common(limit)])
 
 
-def _seconds(timeout: float) -> float:
-    seconds = seconds_of(timeout)
-    if not seconds > 0:
-        raise invalid_timeout_error(seconds)
-    return seconds
-
-
 async def _view(network: Network, seconds: float, *, refresh: bool = False) -> View:
     backoff = Backoff(network.rng)
     try:
@@ -264,15 +253,8 @@ async def _view(network: Network, seconds: float, *, refresh: bool = False) -> V
 
 
 def _reason(error: Exception) -> str:
-    """Describe a failed call in words that follow the node's name.
-
-    Raises:
-        NotAllowed, InvalidArgument: Every other node would reject the call too.
-    """
+    """Describe a failed call in words that follow the node's name, unless the failure is final."""
+    raise_if_final(error)
     if not isinstance(error, Refused):
         return "sent an invalid reply" if isinstance(error, BadAdmin) else "did not respond"
-    if denied := from_rpc_refusal(error):
-        raise denied from None
-    if error.code == "INVALID_ARGUMENT":
-        raise InvalidArgument(error.message) from None
     return _TOO_OLD if error.code == "UNIMPLEMENTED" else f"rejected the request: {error.message}"

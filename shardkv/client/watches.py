@@ -36,12 +36,11 @@ from labrpc.errors import Refused, RpcError, with_address
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import ShardId, View
-from shardkv.access.rules import from_rpc_refusal
 from shardkv.client.blocking import LoopCaller
 from shardkv.client.change_feed import ChangeFeedPoller, FeedResponse
-from shardkv.client.engine.arguments import invalid_timeout_error, key_of, octets, seconds_of
+from shardkv.client.engine.arguments import key_of, octets, positive_seconds, seconds_of
 from shardkv.client.engine.attempt_timeout import TRANSFER_SECONDS_MAX, AttemptTimeout
-from shardkv.client.engine.group_calls import Network, Route
+from shardkv.client.engine.group_calls import Network, Route, raise_if_final
 from shardkv.client.engine.leader_monitor import LeaderMoved
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.listing import ListOptions, PageFetcher, _check_prefix, pinned_shard, visible
@@ -491,10 +490,7 @@ class Feed:
                 await self._member_failed(view, gid, shards, to, members)
             return None
         except (RpcError, BadFrame) as error:
-            if isinstance(error, Refused) and (denied := from_rpc_refusal(error)):
-                raise denied from None
-            if isinstance(error, Refused) and error.code == "INVALID_ARGUMENT":
-                raise InvalidArgument(error.message) from None
+            raise_if_final(error)
             if stage is not Stage.FOLLOW:  # A long poll leaves enough time for a large response.
                 allowed.failed(self._loop.time() - begun)
             self._route.failure = with_address(to, str(error) or "request timed out")
@@ -753,9 +749,7 @@ class Watches:
             key_of(key) if whole else octets(prefix, "prefix"), whole, bool(existing)
         )
         _check_prefix(wanted.key)
-        seconds = self._seconds if timeout is None else seconds_of(timeout)
-        if not seconds > 0:
-            raise invalid_timeout_error(seconds)
+        seconds = positive_seconds(self._seconds if timeout is None else timeout)
         return Watch(partial(self._begin, wanted), seconds)
 
     def _begin(self, wanted: WatchTarget) -> Feed:

@@ -107,6 +107,14 @@ def invalid_timeout_error(seconds: float) -> ShardKVError:
     return Unavailable(f"timeout of {seconds:g} s leaves no time for the request: nothing was sent")
 
 
+def positive_seconds(timeout: object) -> float:
+    """Check that a timeout is a positive number."""
+    seconds = seconds_of(timeout)
+    if not seconds > 0:
+        raise invalid_timeout_error(seconds)
+    return seconds
+
+
 def check_session(session: object, cluster: bytes) -> ReadSession | None:
     """Validate a `session` argument before anything is sent.
 

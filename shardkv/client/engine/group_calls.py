@@ -8,15 +8,27 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from random import Random
 from typing import NamedTuple
 
+from labrpc.errors import Refused
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId, View
+from shardkv.access.rules import from_rpc_refusal
 from shardkv.client.engine.redirects import Redirects, RetryAction
+from shardkv.errors import InvalidArgument
 from shardkv.types import Answer, Code
 
 
 def _ignore_leader(gid: GroupId, leader: Address) -> None:
     """Do nothing. This is the default for `Network.led_by`."""
+
+
+def raise_if_final(error: Exception) -> None:
+    """Raise `NotAllowed` or `InvalidArgument` if every other node would reject the call too."""
+    if isinstance(error, Refused):
+        if denied := from_rpc_refusal(error):
+            raise denied from None
+        if error.code == "INVALID_ARGUMENT":
+            raise InvalidArgument(error.message) from None
 
 
 class Network(NamedTuple):
@@ -63,6 +75,14 @@ class Route:
         if view.config.number != self.number:
             self.number = view.config.number
             self.redirects.clear()
+
+    def by_group(self, view: View, shards: Iterable[ShardId]) -> dict[GroupId, list[ShardId]]:
+        """Adopt the view, and return the shards to ask each group about."""
+        self.adopt(view)
+        groups: dict[GroupId, list[ShardId]] = {}
+        for shard in shards:
+            groups.setdefault(self.redirects.group(view.config, shard), []).append(shard)
+        return groups
 
     def members(self, view: View, gid: GroupId, shards: Sequence[ShardId]) -> Sequence[Address]:
         """Return the members of the group to ask about these shards.
