@@ -44,7 +44,7 @@ from shardkv.client.engine.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MA
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
 from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX, Tracer
-from shardkv.client.listing import ListPage, Lists
+from shardkv.client.listing import ListPage, Lists, ReadArguments
 from shardkv.client.selection import select
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
@@ -1032,18 +1032,10 @@ class Clerk:
             InvalidArgument: The token was truncated or modified, or belongs to a different listing.
         """
         selection = select(prefix, start, end, reverse, delimiter)
-        return await self._lists.page(
-            selection.prefix,
-            bounds=selection.bounds,
-            after=None if after is None else octets(after, "after"),
-            token=token,
-            limit=limit,
-            values=values,
-            consistency=consistency,
-            max_age=max_age,
-            session=check_session(session, self._cluster),
-            timeout=timeout,
-        )
+        after = None if after is None else octets(after, "after")
+        session = check_session(session, self._cluster)
+        how = ReadArguments(values, consistency, max_age, session, timeout)
+        return await self._lists.page(selection, after, token, limit, how)
 
     def list(
         self,
@@ -1093,17 +1085,10 @@ class Clerk:
                 can resume by passing the last key as `after`.
         """
         selection = select(prefix, start, end, reverse, delimiter)
-        return self._lists.rows(
-            selection.prefix,
-            bounds=selection.bounds,
-            after=None if after is None else octets(after, "after"),
-            limit=limit,
-            values=values,
-            consistency=consistency,
-            max_age=max_age,
-            session=check_session(session, self._cluster),
-            timeout=timeout,
-        )
+        after = None if after is None else octets(after, "after")
+        session = check_session(session, self._cluster)
+        how = ReadArguments(values, consistency, max_age, session, timeout)
+        return self._lists.rows(selection, after, limit, how)
 
     def list_for_export(
         self,
@@ -1115,7 +1100,7 @@ class Clerk:
         """Like `list` with values, but yield a `PermanentRow` for a key known to have no TTL."""
         from shardkv.client.export_listing import list_for_export
 
-        way = self._lists.options(select(prefix), True, consistency, max_age, None, None)
+        way = self._lists.options(select(prefix), ReadArguments(True, consistency, max_age))
         return list_for_export(self._lists, way)
 
     async def count(
@@ -1153,8 +1138,8 @@ class Clerk:
 
         selection = select(prefix, start, end)
         session = check_session(session, self._cluster)
-        way = self._lists.options(selection, False, consistency, max_age, session, timeout)
-        return await count_keys(self._lists, selection, way)
+        how = ReadArguments(False, consistency, max_age, session, timeout)
+        return await count_keys(self._lists, selection, self._lists.options(selection, how))
 
     async def usage(
         self,

@@ -76,6 +76,16 @@ _WHOLE_PREFIX: Final = Bounds()
 _TOO_OLD: Final = "runs a version that does not support ranges or counts; upgrade it"
 
 
+class ReadArguments(NamedTuple):
+    """How a caller wants a listing to be read. `Lists.options` validates these."""
+
+    values: bool
+    consistency: Consistency | str
+    max_age: float | None
+    session: ReadSession | None = None
+    timeout: float | None = None
+
+
 class ListOptions(NamedTuple):
     """The parameters of one listing."""
 
@@ -521,18 +531,11 @@ class Lists:
         self._routing = routing
         self._timeout = timeout
 
-    def options(
-        self,
-        selection: Selection,
-        values: bool,
-        consistency: Consistency | str,
-        max_age: float | None,
-        session: ReadSession | None,
-        timeout: float | None,
-    ) -> ListOptions:
+    def options(self, selection: Selection, how: ReadArguments) -> ListOptions:
         """Validate the read options of a listing or count."""
-        seconds = positive_seconds(self._timeout if timeout is None else timeout)
-        return ListOptions(selection.scope, values, reading(consistency, max_age), session, seconds)
+        seconds = positive_seconds(self._timeout if how.timeout is None else how.timeout)
+        level = reading(how.consistency, how.max_age)
+        return ListOptions(selection.scope, how.values, level, how.session, seconds)
 
     async def shards_of(self, pages: PageFetcher, prefix: bytes) -> list[ShardId]:
         """Return the shards that may have keys with this prefix."""
@@ -541,27 +544,17 @@ class Lists:
         return [ShardId(s) for s in range(nshards)] if pinned is None else [pinned]
 
     async def rows(
-        self,
-        prefix: bytes,
-        *,
-        after: bytes | None,
-        limit: int | None,
-        values: bool,
-        consistency: Consistency | str,
-        max_age: float | None,
-        session: ReadSession | None,
-        timeout: float | None,
-        bounds: Bounds = _WHOLE_PREFIX,
+        self, selection: Selection, after: bytes | None, limit: int | None, how: ReadArguments
     ) -> AsyncIterator[Listed]:
         """See `Clerk.list`."""
+        prefix = selection.prefix
         _check_prefix(prefix)
         if after is not None and len(after) > KEY_BYTES_MAX:
             raise InvalidArgument(f"after must be at most {KEY_BYTES_MAX} bytes, not {len(after)}")
         if limit is not None:
             _check_limit(limit)
-        selection = Selection(prefix, bounds)
-        way = self.options(selection, values, consistency, max_age, session, timeout)
-        if bounds == _WHOLE_PREFIX:
+        way = self.options(selection, how)
+        if selection.bounds == _WHOLE_PREFIX:
             pages = PageFetcher(self.network, way)
             chunks = visible(pages, await self.shards_of(pages, prefix), prefix, after, limit)
         else:
@@ -585,19 +578,14 @@ class Lists:
 
     async def page(
         self,
-        prefix: bytes,
-        *,
+        selection: Selection,
         after: bytes | None,
         token: str | None,
         limit: int,
-        values: bool,
-        consistency: Consistency | str,
-        max_age: float | None,
-        session: ReadSession | None,
-        timeout: float | None,
-        bounds: Bounds = _WHOLE_PREFIX,
+        how: ReadArguments,
     ) -> ListPage:
         """See `Clerk.list_page`."""
+        prefix, bounds, values = selection.prefix, selection.bounds, how.values
         _check_limit(limit)
         if token is not None:
             if after is not None:
@@ -606,19 +594,9 @@ class Lists:
         most = min(limit, PAGE_ROWS_MAX)
         rows: list[Listed] = []
         size = 0
-        found = self.rows(
-            prefix,
-            after=after,
-            limit=most + 1,  # The extra row shows whether another page follows.
-            values=values,
-            consistency=consistency,
-            max_age=max_age,
-            session=session,
-            timeout=timeout,
-            bounds=bounds,
-        )
         more = False
-        async for row in found:
+        # The extra row shows whether another page follows.
+        async for row in self.rows(selection, after, most + 1, how):
             size += len(row.key) + len(row.value or b"")
             if rows and (len(rows) == most or size > PAGE_BYTES_MAX):
                 more = True

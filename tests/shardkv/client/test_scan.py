@@ -21,7 +21,8 @@ from shardctrler.types import (
     View,
 )
 from shardkv.client.engine.group_calls import Network
-from shardkv.client.listing import ListOptions, Lists, PageFetcher, Scan
+from shardkv.client.listing import ListOptions, Lists, PageFetcher, ReadArguments, Scan
+from shardkv.client.selection import select
 from shardkv.consistency import reading
 from shardkv.errors import TooStale, Unavailable
 from shardkv.limits import PAGE_BYTES_MAX
@@ -297,10 +298,8 @@ def test_a_page_for_a_client_ends_where_its_bytes_do() -> None:
     async def story() -> None:
         store = Store(Random(7), 10, bytes(PAGE_BYTES_MAX // 3))
         lists = Lists(store.network, SlotRouting(SHARDS), 5.0)
-        page = await lists.page(
-            b"", after=None, token=None, limit=100, values=True, consistency="linearizable",
-            max_age=None, session=None, timeout=None,
-        )  # fmt: skip
+        how = ReadArguments(values=True, consistency="linearizable", max_age=None)
+        page = await lists.page(select(b""), after=None, token=None, limit=100, how=how)
         assert list(page.rows) == store.all[:2] and page.token is not None
 
     told(story)
