@@ -223,8 +223,7 @@ class Clerk:
         # Each of these is created on first use.
         self._transactions: Transactions | None = None
         self._large: LargeTransactions | None = None
-        self._ttl: TtlClient | None = None
-        self._fine_ttl: TtlClient | None = None
+        self._ttl: dict[str, TtlClient] = {}  # By RPC method.
         self._range_deletes: RangeDeletes | None = None
         self._watches: Watches | None = None
         self._hint_nodes: HintNodes | None = None
@@ -273,8 +272,8 @@ class Clerk:
 
     async def close(self) -> None:
         """Fail pending operations as if they had timed out, and stop the client's tasks."""
-        engines = (self._ttl, self._fine_ttl, self._transactions, self._large, self._range_deletes)
-        for client in engines:
+        ttl = self._ttl.get(KV_3), self._ttl.get(KV_4)
+        for client in (*ttl, self._transactions, self._large, self._range_deletes):
             if client is not None:
                 await client.close()
         self._operations.stop()
@@ -1232,7 +1231,7 @@ class Clerk:
         returns an expired key. The errors are the same as for `get`.
         """
         name = key_of(key)
-        row = await self._fine_ttl_client().get_with_ttl(name, timeout)
+        row = await self._ttl_client(is_fine=True).get_with_ttl(name, timeout)
         if is_head(row.value):
             raise IsAFile(name)
         left = None if row.left_ms is None else row.left_ms / 1000
@@ -1606,7 +1605,9 @@ class Clerk:
         Gateways use this to run many requests without a task for each. The future must not be
         cancelled.
         """
-        client = self._fine_ttl or self._fine_ttl_client()  # `ask` checks that it is open.
+        client = self._ttl.get(KV_4) or self._ttl_client(
+            is_fine=True
+        )  # `ask` checks that it is open.
         return client.submit_get_with_ttl(key_of(key))
 
     def start_get_ttl(self, key: bytes) -> "asyncio.Future[TtlResult]":
@@ -1638,7 +1639,7 @@ class Clerk:
         conditions = tuple([checked(at, each) for at, each in enumerate(listed(checks, "checks"))])
         wanted = tuple([written(at, each) for at, each in enumerate(listed(writes, "writes"))])
         check_transaction([Part(ShardId(0), conditions, wanted)])
-        client = self._fine_ttl_client() if needs_fine_grained_ttl(wanted) else self._ttl_client()
+        client = self._ttl_client(needs_fine_grained_ttl(wanted))
         pending = HomedPending(self._loop.create_future(), conditions, wanted, home)
         return await client.transact(pending, timeout)
 
@@ -1649,14 +1650,13 @@ class Clerk:
         """
         from shardkv.protocol.locks import QueueStatus
 
-        return (
-            await self._ttl.queue_status(prefix, key, seconds) if self._ttl else QueueStatus.UNKNOWN
-        )
+        client = self._ttl.get(KV_3)
+        return await client.queue_status(prefix, key, seconds) if client else QueueStatus.UNKNOWN
 
     def shard_of(self, key: bytes) -> ShardId:
         """Return the shard of a key that this client has written with a TTL."""
-        assert self._ttl is not None, "a key with a TTL must have been written first"
-        return self._ttl.shard_of(key)
+        assert KV_3 in self._ttl, "a key with a TTL must have been written first"
+        return self._ttl[KV_3].shard_of(key)
 
     async def get_ttl(self, key: bytes | str, *, timeout: float | None = None) -> TtlResult:
         """Return the key's version, or 0 if it does not exist, and its remaining TTL in ms."""
@@ -1693,8 +1693,7 @@ class Clerk:
         Returns:
             The keys that were not updated because they no longer exist or were overwritten.
         """
-        is_fine = ms is not None and 0 < ms < WHOLE_SECOND_MS
-        client = self._fine_ttl_client() if is_fine else self._ttl_client()
+        client = self._ttl_client(is_fine=ms is not None and 0 < ms < WHOLE_SECOND_MS)
         return await self._by_shard(
             keys, at_once, timeout, lambda part, left: client.set_ttl(part, ms, left)
         )
@@ -1738,7 +1737,7 @@ class Clerk:
     def engine_for(self, writes: Sequence[Write]) -> Transactions:
         """Return the engine for a transaction with these writes."""
         if [write for write in writes if write.ttl_ms is not None]:
-            return self._fine_ttl_client() if needs_fine_grained_ttl(writes) else self._ttl_client()
+            return self._ttl_client(needs_fine_grained_ttl(writes))
         self._operations.expect_open()
         if self._transactions is None:
             self._transactions = self._operations.sibling_engine(
@@ -1789,23 +1788,15 @@ class Clerk:
         marks = check_session(session, self._cluster)
         return self._range_deletes.delete(keys, progress, marks, timeout)
 
-    def _ttl_client(self) -> "TtlClient":
-        """Return the engine for TTL operations."""
+    def _ttl_client(self, is_fine: bool = False) -> "TtlClient":
+        """Return the engine for TTL operations, or for those that need feature level 4."""
         self._operations.expect_open()
-        if self._ttl is None:
+        method = KV_4 if is_fine else KV_3
+        if method not in self._ttl:
             from shardkv.client.txn.ttl_client import TtlClient, TtlLink  # Imported on first use.
 
-            self._ttl = self._operations.sibling_engine(TtlClient, KV_3, TtlLink)
-        return self._ttl
-
-    def _fine_ttl_client(self) -> "TtlClient":
-        """Return the engine for the TTL operations that need feature level 4."""
-        self._operations.expect_open()
-        if self._fine_ttl is None:
-            from shardkv.client.txn.ttl_client import TtlClient, TtlLink
-
-            self._fine_ttl = self._operations.sibling_engine(TtlClient, KV_4, TtlLink)
-        return self._fine_ttl
+            self._ttl[method] = self._operations.sibling_engine(TtlClient, method, TtlLink)
+        return self._ttl[method]
 
     async def _write_one(
         self,
@@ -1837,7 +1828,7 @@ class Clerk:
     ) -> Sequence[Version]:
         """Atomically apply writes, some of which set a TTL."""
         check_transaction([Part(ShardId(0), (), writes)])
-        client = self._fine_ttl_client() if needs_fine_grained_ttl(writes) else self._ttl_client()
+        client = self._ttl_client(needs_fine_grained_ttl(writes))
         marks = check_session(session, self._cluster)
         done = await client.write(writes, idempotency_digest(once), marks, timeout)
         return self._note(writes, done.versions)
