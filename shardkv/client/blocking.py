@@ -23,7 +23,6 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import suppress
-from datetime import timedelta
 from functools import wraps
 from types import GenericAlias
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, get_args
@@ -31,6 +30,7 @@ from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, get_ar
 from shardkv.client.engine.arguments import key_of
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.txn.optimistic import (
+    BufferedWrites,
     ReadWriteSet,
     RetryPolicy,
     TransactionStore,
@@ -40,7 +40,7 @@ from shardkv.client.txn.optimistic import (
     try_commit,
 )
 from shardkv.errors import Closed, InvalidArgument, ShardKVError
-from shardkv.types import Keep, Put, Row
+from shardkv.types import Put, Row
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -142,15 +142,13 @@ async def _some(rows: AsyncIterator[T]) -> Sequence[T]:
     return some
 
 
-class Transaction:
+class Transaction(BufferedWrites):
     """The argument of a `Store.transact` function, through which it reads and writes keys.
 
     `t[key]` returns the key's value, or None if the key does not exist, and `key in t` tests for
     existence. `t[key] = value` and `del t[key]` buffer a write until the commit. The object is
     valid only inside the function and in its thread.
     """
-
-    __iter__ = None
 
     def __init__(self, read: Callable[[bytes], Row]) -> None:
         self._read = read
@@ -179,32 +177,12 @@ class Transaction:
     def __contains__(self, key: bytes | str) -> bool:
         return self[key] is not None
 
-    def __setitem__(self, key: bytes | str, value: bytes | str) -> None:
-        self._open().put(key, value)
-
-    def __delitem__(self, key: bytes | str) -> None:
-        self._open().delete(key)
-
-    def put(
-        self, key: bytes | str, value: bytes | str, *, ttl: float | timedelta | Keep | None = None
-    ) -> None:
-        """Set the value of a key when the transaction commits, like `t[key] = value`.
-
-        Args:
-            key: The key to write.
-            value: The new value.
-            ttl: The key's new TTL, in seconds or as a `timedelta`. None removes the TTL, and `KEEP`
-                leaves it unchanged.
-        """
-        self._open().put(key, value, ttl)
-
     def _open(self) -> ReadWriteSet:
         if threading.get_ident() != self._thread:
             raise InvalidArgument(
                 "a transaction can be used only from the thread that runs its function"
             )
-        self.notes.expect_open()
-        return self.notes
+        return super()._open()
 
 
 def transact(

@@ -64,14 +64,12 @@ class ReadWriteSet:
         return self._written.get(key)
 
     def put(self, key: object, value: object, ttl: float | timedelta | Keep | None = None) -> None:
-        self.expect_open()
         name, data = key_of(key), octets(value, "value")
         check_value(data)
         ttl_ms(ttl)  # Validate it now rather than at commit.
         self._written[name] = Put(name, data, ttl=ttl)
 
     def delete(self, key: object) -> None:
-        self.expect_open()
         name = key_of(key)
         self._written[name] = Delete(name)
 
@@ -176,14 +174,42 @@ class TransactionStore(Protocol):
     ) -> Done: ...  # fmt: skip
 
 
-class Transaction:
+class BufferedWrites:
+    """The write methods of a transaction, which are the same for both kinds of client."""
+
+    __iter__ = None
+    notes: ReadWriteSet
+
+    def _open(self) -> ReadWriteSet:
+        self.notes.expect_open()
+        return self.notes
+
+    def __setitem__(self, key: bytes | str, value: bytes | str) -> None:
+        self._open().put(key, value)
+
+    def __delitem__(self, key: bytes | str) -> None:
+        self._open().delete(key)
+
+    def put(
+        self, key: bytes | str, value: bytes | str, *, ttl: float | timedelta | Keep | None = None
+    ) -> None:
+        """Set the value of a key when the transaction commits, like `t[key] = value`.
+
+        Args:
+            key: The key to write.
+            value: The new value.
+            ttl: The key's new TTL, in seconds or as a `timedelta`. None removes the TTL, and `KEEP`
+                leaves it unchanged.
+        """
+        self._open().put(key, value, ttl)
+
+
+class Transaction(BufferedWrites):
     """The argument of a `Store.transact` function, through which it reads and writes keys.
 
     `await t[key]` returns the key's value, or None if the key does not exist. `t[key] = value` and
     `del t[key]` buffer a write until the commit. The object is valid only inside the function.
     """
-
-    __iter__ = None
 
     def __init__(self, read: Callable[[bytes], Awaitable[Row]]) -> None:
         self._read = read
@@ -194,8 +220,7 @@ class Transaction:
 
         The result reflects the transaction's own earlier writes.
         """
-        notes = self.notes
-        notes.expect_open()
+        notes = self._open()
         name = key_of(key)
         own = notes.written(name)
         if own is not None:
@@ -209,25 +234,6 @@ class Transaction:
 
     def __getitem__(self, key: bytes | str) -> Awaitable[bytes | None]:
         return self.get(key)
-
-    def __setitem__(self, key: bytes | str, value: bytes | str) -> None:
-        self.notes.put(key, value)
-
-    def __delitem__(self, key: bytes | str) -> None:
-        self.notes.delete(key)
-
-    def put(
-        self, key: bytes | str, value: bytes | str, *, ttl: float | timedelta | Keep | None = None
-    ) -> None:
-        """Set the value of a key when the transaction commits, like `t[key] = value`.
-
-        Args:
-            key: The key to write.
-            value: The new value.
-            ttl: The key's new TTL, in seconds or as a `timedelta`. None removes the TTL, and `KEEP`
-                leaves it unchanged.
-        """
-        self.notes.put(key, value, ttl)
 
 
 async def transact(
