@@ -54,7 +54,7 @@ from shardkv.node.auth.audit import OK
 from shardkv.node.auth.principal import Principal
 
 if TYPE_CHECKING:
-    from shardkv.http.routes import Route
+    from shardkv.http.route import Route
     from shardkv.node.tracing import Tracing
 
 

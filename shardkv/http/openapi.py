@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from html import escape
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from shardkv.access.rules import AccessRule
 from shardkv.consistency import REPLICAS, STALE_SECONDS_MAX, Consistency
@@ -19,6 +19,7 @@ from shardkv.http.limits import TIMEOUT_SECONDS_MAX, TIMEOUT_SECONDS_MIN
 from shardkv.http.problems import MEDIA_TYPE, TITLES
 from shardkv.http.replies import Headers, Reply
 from shardkv.http.requests import JSON, OCTETS, RequestContext, query_of
+from shardkv.http.route import Route
 from shardkv.http.schemas import COMPONENTS, Spec, schema
 from shardkv.limits import (
     INTEGER_MAX,
@@ -29,9 +30,6 @@ from shardkv.limits import (
     VALUE_BYTES_MAX,
 )
 from shardkv.version import __version__
-
-if TYPE_CHECKING:
-    from shardkv.http.routes import Route
 
 TEXT: Final = "text/plain"
 
@@ -973,7 +971,7 @@ _SECURITY_SCHEMES: Final[Spec] = {
 }
 
 
-def document_of(routes: Iterable["Route"]) -> dict[str, Any]:
+def document_of(routes: Iterable[Route]) -> dict[str, Any]:
     """Return the OpenAPI document for these routes."""
     paths: dict[str, dict[str, Any]] = {}
     for route in routes:
@@ -1002,7 +1000,7 @@ def document_of(routes: Iterable["Route"]) -> dict[str, Any]:
 class OpenApiHandlers:
     """Handlers for `/openapi.json` and `/docs`. Each is rendered on first request and cached."""
 
-    def __init__(self, routes: Iterable["Route"]) -> None:
+    def __init__(self, routes: Iterable[Route]) -> None:
         self._routes = routes
 
     async def openapi(self, request: RequestContext) -> Reply:

@@ -1,9 +1,8 @@
 """The route table: each route's handler, access rule and OpenAPI specification."""
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import dataclass, replace
-from functools import cached_property
-from typing import Any, Final
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final
 
 from shardkv.access.rules import AccessRule
 from shardkv.http import openapi, usage
@@ -15,42 +14,12 @@ from shardkv.http.keys import KeyHandlers
 from shardkv.http.listing import ListHandler
 from shardkv.http.login import PageLogins
 from shardkv.http.openapi import OpenApiHandlers
-from shardkv.http.options import WriteOptions
 from shardkv.http.page import Page
-from shardkv.http.replies import Reply, StreamingReply
+from shardkv.http.route import Route
 from shardkv.http.siblings import SiblingHandlers
 from shardkv.http.status import StatusHandlers
 from shardkv.http.transactions import TransactionHandlers
 from shardkv.http.ttl_keys import TtlHandlers
-
-
-@dataclass(frozen=True)
-class Route:
-    """One method of one path. A GET route also handles HEAD."""
-
-    method: str
-    path: str
-    """A path that ends in a placeholder, such as `/kv/{key}`, matches every path with that
-    prefix.
-    """
-    kind: str
-    """The route's label in metrics."""
-    handler: Callable[..., Awaitable[Reply | StreamingReply]]
-    rule: AccessRule | None = None
-    """The required access level. If None, only operators may use the route."""
-    tag: str = ""
-    summary: str = ""
-    spec: Mapping[str, Any] | None = None
-    """The OpenAPI operation, or None to omit the route from the document."""
-    instead: str = ""
-    """For a write, the hint that is shown when a request has an unsupported safety option."""
-
-    @cached_property
-    def options(self) -> WriteOptions | None:
-        """The options that a write route accepts, or None for a read-only route."""
-        is_read = self.method == "GET" and self.kind != "put"  # `GET /set` is a write.
-        return None if is_read else WriteOptions(self.spec or {}, self.instead)
-
 
 _OPEN, _USER, _KEYS, _OPERATE = (
     AccessRule.OPEN,

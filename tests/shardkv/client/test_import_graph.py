@@ -51,6 +51,13 @@ def test_the_client_has_no_import_cycle() -> None:
     TopologicalSorter(graph).prepare()
 
 
+def test_the_http_api_has_no_import_cycle() -> None:
+    graph = package_graph("shardkv.http")
+
+    assert "shardkv.http.usage" in graph["shardkv.http.routes"]
+    TopologicalSorter(graph).prepare()
+
+
 def test_the_client_does_not_import_the_modules_that_wrap_it() -> None:
     graph = package_graph("shardkv.client")
 

@@ -10,7 +10,7 @@ import pytest
 from shardkv.http.app import TRACE, App
 from shardkv.http.metrics import HttpMetrics
 from shardkv.http.replies import ALWAYS, Reply
-from shardkv.http.routes import Route
+from shardkv.http.route import Route
 from tests.support.http import Answer, answer_to, visitors
 
 

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from shardkv.http.routes import ROUTES, Route
+from shardkv.http.route import Route
+from shardkv.http.routes import ROUTES
 from shardkv.http.schemas import COMPONENTS
 from tests.support.http import JSON, OCTETS, Answer, World, with_world
 

@@ -46,7 +46,7 @@ from shardkv.http.app import App
 from shardkv.http.message import Peer
 from shardkv.http.metrics import HttpMetrics
 from shardkv.http.problems import not_ready
-from shardkv.http.routes import Route
+from shardkv.http.route import Route
 from shardkv.node.tracing import ENTRIES_MAX, GroupTracer, Tracing, context_of
 from shardkv.process.node import Node
 from shardkv.settings.sources import Settings

@@ -1,0 +1,38 @@
+"""One entry of the route table in `routes.py`."""
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from shardkv.access.rules import AccessRule
+from shardkv.http.options import WriteOptions
+from shardkv.http.replies import Reply, StreamingReply
+
+
+@dataclass(frozen=True)
+class Route:
+    """One method of one path. A GET route also handles HEAD."""
+
+    method: str
+    path: str
+    """A path that ends in a placeholder, such as `/kv/{key}`, matches every path with that
+    prefix.
+    """
+    kind: str
+    """The route's label in metrics."""
+    handler: Callable[..., Awaitable[Reply | StreamingReply]]
+    rule: AccessRule | None = None
+    """The required access level. If None, only operators may use the route."""
+    tag: str = ""
+    summary: str = ""
+    spec: Mapping[str, Any] | None = None
+    """The OpenAPI operation, or None to omit the route from the document."""
+    instead: str = ""
+    """For a write, the hint that is shown when a request has an unsupported safety option."""
+
+    @cached_property
+    def options(self) -> WriteOptions | None:
+        """The options that a write route accepts, or None for a read-only route."""
+        is_read = self.method == "GET" and self.kind != "put"  # `GET /set` is a write.
+        return None if is_read else WriteOptions(self.spec or {}, self.instead)
