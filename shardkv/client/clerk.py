@@ -113,7 +113,6 @@ if TYPE_CHECKING:
     from shardkv.client.recipes.files import Files
     from shardkv.client.recipes.leases import Lease
     from shardkv.client.recipes.locks import Lock
-    from shardkv.client.txn.large import LargeTransactions
     from shardkv.client.txn.ttl_client import TtlClient
     from shardkv.client.usage_reports import HotReport, UsageReport
     from shardkv.client.views.async_view import View
@@ -221,8 +220,7 @@ class Clerk:
         self.turns = KeyQueues()
         """Queues in which this client's transaction functions wait for contended keys."""
         # Each of these is created on first use.
-        self._transactions: Transactions | None = None
-        self._large: LargeTransactions | None = None
+        self._txn: dict[str, Transactions] = {}  # By RPC method.
         self._ttl: dict[str, TtlClient] = {}  # By RPC method.
         self._range_deletes: RangeDeletes | None = None
         self._watches: Watches | None = None
@@ -273,7 +271,7 @@ class Clerk:
     async def close(self) -> None:
         """Fail pending operations as if they had timed out, and stop the client's tasks."""
         ttl = self._ttl.get(KV_3), self._ttl.get(KV_4)
-        for client in (*ttl, self._transactions, self._large, self._range_deletes):
+        for client in (*ttl, self._txn.get(KV_2), self._txn.get(KV_6), self._range_deletes):
             if client is not None:
                 await client.close()
         self._operations.stop()
@@ -1730,7 +1728,7 @@ class Clerk:
         timeout: float | None,
     ) -> Awaitable[Done]:
         pending = transaction(self._loop.create_future(), checks, writes)
-        client = self._large_transactions() if pending.is_large else self.engine_for(writes)
+        client = self._transaction_client(KV_6) if pending.is_large else self.engine_for(writes)
         pending.marks = check_session(session, self._cluster)
         return client.transact(pending, timeout)
 
@@ -1738,12 +1736,7 @@ class Clerk:
         """Return the engine for a transaction with these writes."""
         if [write for write in writes if write.ttl_ms is not None]:
             return self._ttl_client(needs_fine_grained_ttl(writes))
-        self._operations.expect_open()
-        if self._transactions is None:
-            self._transactions = self._operations.sibling_engine(
-                Transactions, KV_2, TransactionLink
-            )
-        return self._transactions
+        return self._transaction_client(KV_2)
 
     async def read_locked(
         self,
@@ -1762,16 +1755,14 @@ class Clerk:
         """
         checks = [Check(CheckKind.VERSION, key, None if it else 0) for key, it in exists.items()]
         pending = transaction(self._loop.create_future(), checks, ())
-        await self._large_transactions().commit(pending, timeout, read)
+        await self._transaction_client(KV_6).transact_large(pending, timeout, read)
 
-    def _large_transactions(self) -> "LargeTransactions":
-        """Return the engine for transactions that do not fit in one command."""
+    def _transaction_client(self, method: str) -> Transactions:
+        """Return the engine for small (`KV_2`) or large (`KV_6`) transactions."""
         self._operations.expect_open()
-        if self._large is None:
-            from shardkv.client.txn.large import LargeTransactions  # Imported on first use.
-
-            self._large = self._operations.sibling_engine(LargeTransactions, KV_6, TransactionLink)
-        return self._large
+        if method not in self._txn:
+            self._txn[method] = self.engine.sibling_engine(Transactions, method, TransactionLink)
+        return self._txn[method]
 
     def _delete_all(
         self,

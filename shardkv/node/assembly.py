@@ -32,7 +32,6 @@ from shardkv.backup.service import BackupService
 from shardkv.backup.transaction_pause import stand_still
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.deliveries import Deliveries
-from shardkv.client.txn.transaction_link import ControlLink
 from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.hinted_handoff.queue import HintedWriteQueue
 from shardkv.hinted_handoff.replicas import Replicas
@@ -46,7 +45,6 @@ from shardkv.node.registration import Registrar
 from shardkv.protocol import hinted_codec
 from shardkv.protocol.admin import ShardStatus
 from shardkv.protocol.backup import LeaderState, MigratingShard
-from shardkv.protocol.kv import KV_3
 from shardkv.protocol.locks import LockInfo
 from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.protocol.views import Page
@@ -304,12 +302,7 @@ class GroupServices:
         """Return the client that resolves abandoned transactions, creating it on first use."""
         if self._control_operations is None:
             self._control_operations = ControlOperations(
-                self.transport,
-                self.client,
-                rng=self._rng,
-                routing=self._routing,
-                method=KV_3,
-                link=ControlLink,
+                self.transport, self.client, rng=self._rng, routing=self._routing
             )
         return self._control_operations
 

@@ -21,7 +21,7 @@ from raft.errors import StorageFailed
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.log_trimming import LogTrimmer
-from shardkv.client.engine.arguments import invalid_timeout_error, seconds_of
+from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.engine.operations import TIMEOUT_SECONDS_MAX
 from shardkv.datadir.node_directory import DATA_DATABASE, LOG_DATABASE, NodeDatabases
 from shardkv.errors import Closed, Unavailable
@@ -280,9 +280,7 @@ class Compactor:
 
 async def compact_embedded(compactor: Compactor | None, timeout: float | None) -> int:
     """Implement `Clerk.compact` for an embedded store. An in-memory store has no compactor."""
-    seconds = COMPACT_SECONDS if timeout is None else seconds_of(timeout)
-    if not seconds > 0:
-        raise invalid_timeout_error(seconds)
+    seconds = positive_seconds(COMPACT_SECONDS if timeout is None else timeout)
     if compactor is None:
         return 0
     try:

@@ -392,7 +392,7 @@ class Operations:
     def _give_up(self, pending: Pending, why: str) -> None:
         failure = self._failure(pending)
         message = f"{why} ({failure})" if failure else why
-        outage = self._outage(pending)
+        outage = self.outage(pending)
         if isinstance(pending, ReadPending) and pending.failure is not None:
             self._fail(pending, pending.failure)
         elif pending.unknown:
@@ -405,7 +405,7 @@ class Operations:
         else:
             self._fail(pending, Unavailable(f"{message}: nothing was done"))
 
-    def _outage(self, pending: Pending) -> str:
+    def outage(self, pending: Pending) -> str:
         """Describe the unavailable nodes of the operation's group, or return "" if unknown."""
         config = self.config
         if config is None or pending.shard == NO_SHARD:

@@ -31,8 +31,7 @@ from shardkv.client.txn.coordinator import (
     transfer_seconds,
 )
 from shardkv.client.txn.snapshots import WaitingCoordinator
-from shardkv.client.txn.transaction import ShardPart, Tally, TransactionPending, Write
-from shardkv.client.txn.transactions import Transactions
+from shardkv.client.txn.transaction import ShardPart, Tally, Write
 from shardkv.errors import ShardKVError, TransactionCount, TransactionTooLong, Unavailable
 from shardkv.limits import (
     LARGE_TRANSACTION_BYTES_MAX,
@@ -41,7 +40,6 @@ from shardkv.limits import (
     TRANSACTION_OPERATIONS_MAX,
 )
 from shardkv.protocol.commands import BatchWrite, Check, Part, TransactionId
-from shardkv.transactions import Done
 
 PIECE_OPERATIONS: Final = TRANSACTION_OPERATIONS_MAX
 """The number of checks and writes at which a piece is full."""
@@ -194,34 +192,3 @@ class LockedRead(LargeCoordinator):
     ) -> "Generator[Step, Any, Sequence[ShardPart] | ShardKVError]":
         outcome = yield Await(self._read)
         return outcome if isinstance(outcome, ShardKVError) else here
-
-
-class LargeTransactions(Transactions):
-    """The engine for large transactions. Its links are separate, so small ones never wait."""
-
-    async def transact(self, pending: TransactionPending, timeout: object) -> Done:
-        if self._tracer is not None and pending not in self._contexts:
-            with self._tracer.span(pending, self._contexts):
-                return await self.transact(pending, timeout)
-        return await self.commit(pending, timeout, None)
-
-    async def commit(
-        self,
-        pending: TransactionPending,
-        timeout: object,
-        read: Callable[[], Awaitable[object]] | None,
-    ) -> Done:
-        """Run a transaction in pieces. If `read` is given, call it while the keys are locked."""
-        seconds = self.seconds(timeout)
-        deadline = self._loop.time() + seconds
-        pending.shard = pending.place(await self.routing(seconds))
-        if self._closed:
-            raise Unavailable("the client was closed: nothing was done")
-        pieces = [piece for share in pending.shares for piece in cut(share)]
-        more: dict[str, Any] = {"clock": self._loop.time, "deadline": deadline, "rng": self._rng}
-        coordinator = (
-            LargeCoordinator(pieces, pending.writes, **more)
-            if read is None
-            else LockedRead(pieces, read, **more)
-        )
-        return await self._coordination().transact(coordinator, pending.marks, pending.size)

@@ -49,10 +49,10 @@ from shardkv.client.txn.transaction import (
     NumberPending,
     PreparePending,
 )
-from shardkv.client.txn.transaction_link import TransactionLink
+from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import Commit, Finish, Forget, Settle, TransactionId
-from shardkv.protocol.kv import Result
+from shardkv.protocol.kv import KV_3, Result
 from shardkv.transactions import Done
 from shardkv.types import LOCKED, Answer, Code
 
@@ -73,7 +73,7 @@ class ControlOperations(Operations):
     """The engine for two-phase commit. It retries commands over `ControlLink`s until answered."""
 
     def __init__(self, *args: Any, **more: Any) -> None:
-        super().__init__(*args, **more)
+        super().__init__(*args, **{"method": KV_3, "link": ControlLink, **more})
         self._too_early: dict[GroupId, float] = {}  # When each such group may be probed again.
         # Steps are exempt from the client's budget, where `TransactionRunner` has counted their
         # transaction: a full budget must never keep a transaction from committing or unlocking its
@@ -99,10 +99,6 @@ class ControlOperations(Operations):
         seconds = min(seconds, TIMEOUT_SECONDS_MAX)
         self._deadlines.add(pending, self._loop.time() + seconds)
         self._route(pending)
-
-    def outage(self, pending: Pending) -> str:
-        """Describe the unavailable nodes of the operation's group, or return "" if unknown."""
-        return self._outage(pending)
 
     def wait_for(self, commit: CommitPending, seconds: float, over: Callable[[], None]) -> None:
         """Call `over` if the commit is not answered within `seconds`. The retries continue."""

@@ -13,8 +13,9 @@ Transactions use their own RPC methods and frames, which an older node rejects a
 operations are unaffected, because they have separate links, sessions and backoffs.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import Any
 
 from labrpc.transport import Transport
 from raft.mypyc_attributes import mypyc_attr
@@ -27,7 +28,7 @@ from shardkv.client.txn.snapshots import STILL_SECONDS, LockedSnapshot, Read
 from shardkv.client.txn.transaction import ControlPending, TransactionPending, refusal
 from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.client.txn.transaction_runner import ControlOperations, TransactionRunner
-from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError
+from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import Settle
 from shardkv.protocol.kv import KV_3, LEVELS, Result
 from shardkv.transactions import Done
@@ -51,6 +52,8 @@ class Transactions(Operations):
         if self._tracer is not None and pending not in self._contexts:
             with self._tracer.span(pending, self._contexts):
                 return await self.transact(pending, timeout)
+        if pending.is_large:
+            return await self.transact_large(pending, timeout, None)
         begun = self._loop.time()
         seconds = self.seconds(timeout)
         if not self._is_known_apart(pending) or not seconds > 0:
@@ -69,6 +72,29 @@ class Transactions(Operations):
             deadline=begun + seconds,
             rng=self._rng,
             size=pending.size,
+        )
+        return await self._coordination().transact(coordinator, pending.marks, pending.size)
+
+    async def transact_large(
+        self,
+        pending: TransactionPending,
+        timeout: object,
+        read: Callable[[], Awaitable[object]] | None,
+    ) -> Done:
+        """Run a transaction in pieces. If `read` is given, call it while the keys are locked."""
+        from shardkv.client.txn.large import LargeCoordinator, LockedRead, cut  # On first use.
+
+        seconds = self.seconds(timeout)
+        deadline = self._loop.time() + seconds
+        pending.shard = pending.place(await self.routing(seconds))
+        if self._closed:
+            raise Unavailable("the client was closed: nothing was done")
+        pieces = [piece for share in pending.shares for piece in cut(share)]
+        more: dict[str, Any] = {"clock": self._loop.time, "deadline": deadline, "rng": self._rng}
+        coordinator = (
+            LargeCoordinator(pieces, pending.writes, **more)
+            if read is None
+            else LockedRead(pieces, read, **more)
         )
         return await self._coordination().transact(coordinator, pending.marks, pending.size)
 
